@@ -239,6 +239,7 @@ def test_the_code_uses_codes_of_every_family() -> None:
     assert {family for _, family in CALLS.values()} == set(codes_in_code())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", sorted({family for _, family in CALLS.values()}))
 def test_codes_of_the_code_and_of_the_page_are_the_same(family: str) -> None:
     page = codes_in_page((SPEC / "causes.md").read_text(encoding="utf-8"))
@@ -271,6 +272,7 @@ def test_parameters_of_the_code_and_of_the_page_are_the_same(family: str) -> Non
     assert problems == []
 
 
+@pytest.mark.slow
 def test_no_code_stands_twice_in_a_table() -> None:
     text = (SPEC / "causes.md").read_text(encoding="utf-8")
     for section in re.split(r"^## ", text, flags=re.MULTILINE)[1:]:
@@ -367,6 +369,7 @@ LINK = re.compile(
 )
 
 
+@pytest.mark.slow
 def test_references_between_pages_resolve() -> None:
     """`[decision.md](decision.md) section 5.4`, also over the end of a line."""
     problems = [
@@ -401,6 +404,7 @@ def written_values(name: str) -> set[str]:
     return written
 
 
+@pytest.mark.slow
 def test_limits_in_pages_are_those_of_the_code() -> None:
     """A row of a table of limits names one or more limits, and gives a value for each."""
     problems: list[str] = []

@@ -159,6 +159,7 @@ def test_waiting_without_a_time_is_allowed(allowed: str) -> None:
     assert list(sleeps(nodes_of(allowed))) == []
 
 
+@pytest.mark.slow
 def test_module_names_say_what_is_inside() -> None:
     paths = [path.relative_to(ROOT) for path in all_python_files()]
     assert [str(path) for path in paths if NAMES_BANNED & {*path.parent.parts, path.stem}] == []

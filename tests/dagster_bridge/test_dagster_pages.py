@@ -12,6 +12,8 @@ import pytest
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from example_project import definitions
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = ("dagster.md", "dagster-reference.md", "stores.md")
 

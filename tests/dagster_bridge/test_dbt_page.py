@@ -17,6 +17,8 @@ from ports import free_ports
 from quick_terminal import QuickTerminal
 from transcripts import Typed, Written, steps_of
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "dbt.md"
 LISTENING = "clinic.example --listen 127.0.0.1:0"
 """The node of a test listens on any free port, also if other tests make nodes at the same time."""
@@ -63,7 +65,6 @@ def take_run(port: int, file: Path) -> None:
         browser.close()
 
 
-@pytest.mark.slow
 def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
     (webserver,) = free_ports(1)
     (place / "dagster").mkdir()

@@ -15,6 +15,8 @@ from ports import free_ports
 from quick_terminal import QuickTerminal
 from transcripts import Written, steps_of
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs" / "launch.md").read_text(encoding="utf-8")
 BEFORE = (
     "export DAGSTER_HOME=$PWD/dagster COMITY_HOME=$PWD/node",
@@ -24,7 +26,6 @@ BEFORE = (
 )
 
 
-@pytest.mark.slow
 def test_a_person_launches_a_run_through_the_gate(place: Path) -> None:
     (port,) = free_ports(1)
     (place / "definitions.py").write_text(definitions())

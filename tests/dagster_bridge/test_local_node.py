@@ -138,7 +138,6 @@ def errors(result: dg.ExecuteInProcessResult) -> str:
     return "\n".join(str(each.step_failure_data.error) for each in result.all_events if each.is_step_failure)
 
 
-@pytest.mark.slow
 def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
     project: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -399,6 +398,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
     assert monthly.versions[0].columns_withheld == ("email",)
 
 
+@pytest.mark.slow
 def test_a_run_with_a_folder_of_production_does_not_begin(project: Path) -> None:
     @dg.asset
     def alone() -> int:

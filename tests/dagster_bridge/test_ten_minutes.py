@@ -11,6 +11,8 @@ from example_project import QUICKSTART
 from quick_terminal import QuickTerminal
 from transcripts import Written, steps_of
 
+pytestmark = pytest.mark.slow
+
 CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127.0.0.1:0"}
 """The node of a test listens on any free port, also if other tests make nodes at the same time."""
 
@@ -30,7 +32,6 @@ def try_rules(terminal: QuickTerminal) -> None:
             step.require_shown(terminal.type(step.command))
 
 
-@pytest.mark.slow
 def test_from_a_project_to_a_governed_one(place: Path) -> None:
     page, terminal, tables = QUICKSTART.read_text(), QuickTerminal(place), list[list[str]]()
     try:

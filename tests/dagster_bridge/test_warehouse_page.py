@@ -8,6 +8,8 @@ import pytest
 from quick_terminal import QuickTerminal
 from transcripts import Written, steps_of
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs" / "warehouses.md").read_text()
 SCRIPT = """import duckdb, comity
 connection = duckdb.connect("script.duckdb")
@@ -16,7 +18,6 @@ print(connection.sql("from partner_export").columns)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.thorough("test_engine_glue.py and test_checked_tables.py have queries and checked tables")
 def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
     terminal = QuickTerminal(place)

@@ -20,6 +20,8 @@ from demo_main.story import CLAIMS
 from postgresql import control_program
 from served_demo import ServedDemo
 
+pytestmark = pytest.mark.slow
+
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 TRUE = (
     "decided_at_home",
@@ -77,7 +79,6 @@ def processes_naming(text: str) -> list[str]:
     return found
 
 
-@pytest.mark.slow
 def test_three_clinics_answer_one_question_and_a_stranger_verifies_it(place: Path) -> None:
     """The demo fails by itself if a claim does not hold."""
     done = subprocess.run(
@@ -92,7 +93,6 @@ def test_three_clinics_answer_one_question_and_a_stranger_verifies_it(place: Pat
     assert processes_naming(str(place)) == []
 
 
-@pytest.mark.slow
 def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path) -> None:
     """The demo fails by itself if a claim does not hold. `scripts/demo-audit` verifies what it has left."""
     done = subprocess.run(
@@ -125,7 +125,6 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     assert subprocess.run(audit, capture_output=True, check=False).returncode == 1
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("demo")
 def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) -> None:
     status = served.end()
@@ -171,7 +170,6 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
         (["--json", "--no-browser"], "The institute drafts a coalition"),
     ],
 )
-@pytest.mark.slow
 @pytest.mark.thorough("test_processes ends the processes of the demo")
 def test_an_interrupted_demo_leaves_nothing(options: list[str], reached: str, place: Path) -> None:
     with subprocess.Popen(

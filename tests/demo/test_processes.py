@@ -54,6 +54,7 @@ def wait_for_end(pid: int, within_s: float = 3 * END_S) -> None:
         os.close(handle)
 
 
+@pytest.mark.slow
 @LINUX_ONLY
 def test_the_end_takes_the_whole_family(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, FAMILY)

@@ -140,6 +140,7 @@ def test_health_data_stays_home(world: World) -> None:
     assert {cause.code for cause in tracked.causes} == {"health_data_leaves_home"}
 
 
+@pytest.mark.slow
 def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: World) -> None:
     tell_of_officer(world, "officer/4d11", "pooled")
     pool = pooled(world, released(world))
@@ -152,6 +153,7 @@ def test_pooling_waits_for_an_officer_and_survival_is_released_by_both(world: Wo
     assert survival.header.governance.owners == (INSTITUTE,)
 
 
+@pytest.mark.slow
 def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: World) -> None:
     tell_of_officer(world, "officer/other", "survival")
     intent, _ = ask(world, world[INSTITUTE], "pooled", released(world))
@@ -162,6 +164,7 @@ def test_an_officer_cannot_approve_what_the_credential_does_not_name(world: Worl
     }
 
 
+@pytest.mark.slow
 def test_an_agent_stays_inside_its_delegation(world: World) -> None:
     institute = world[INSTITUTE]
     operator = institute.credential(
@@ -191,6 +194,7 @@ def test_an_agent_stays_inside_its_delegation(world: World) -> None:
     assert [(c.code, c.parameters["bound"]) for c in tracked.causes] == [("credential_bound", "assets")]
 
 
+@pytest.mark.slow
 def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> None:
     inputs = released(world)
     _, tracked = ask(world, world[INSTITUTE], "enrolment", inputs, down=(BOARD,))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 import trio
 
 from api_calls import equip, solo, step, submit
 from command_line import comity
 from demo_main.tampering import copy_without_intent
 from older_stores import sql
+
+pytestmark = pytest.mark.slow
 
 
 async def test_only_the_earlier_report_shows_the_removed_refusal(place):

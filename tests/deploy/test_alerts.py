@@ -104,6 +104,7 @@ def test_rules_name_series_of_this_version_alone() -> None:
     assert series_named() - there == PROMETHEUS_OWN
 
 
+@pytest.mark.slow
 async def test_a_node_serves_every_series_that_a_rule_names(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         home: Home = houses[NORTH].home

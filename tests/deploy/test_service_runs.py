@@ -30,6 +30,8 @@ from machine_tools import ROOT, cannot, tool
 from metrics_read import http_get
 from world import NORTH
 
+pytestmark = pytest.mark.slow
+
 UNIT = "comity-node.service"
 CONTROL = Path("/sys/fs/cgroup")
 BOOT_S = 60.0
@@ -220,7 +222,6 @@ def machine() -> Iterator[Machine]:
                 process.wait(BOOT_S)
 
 
-@pytest.mark.slow
 def test_a_real_systemd_starts_the_node_with_few_rights_again_when_it_died_and_not_with_wrong_settings(
     machine: Machine,
 ) -> None:

@@ -192,6 +192,7 @@ async def test_without_a_manager_nobody_is_told() -> None:
         await readiness.watch()
 
 
+@pytest.mark.slow
 def test_a_manager_that_is_gone_or_does_not_read_stops_nothing(place: Path) -> None:
     Readiness.of_environment({"NOTIFY_SOCKET": str(place / "gone")}).ready("well")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as deaf:

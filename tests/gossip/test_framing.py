@@ -33,6 +33,7 @@ def test_any_split_of_the_stream_gives_the_same_frames(sent: list[Frame], data: 
     assert read == sent
 
 
+@pytest.mark.slow
 @given(st.lists(frames, min_size=1, max_size=4))
 def test_single_bytes_give_the_same_frames(sent: list[Frame]) -> None:
     reader = FrameReader()

@@ -53,6 +53,7 @@ async def test_everyone_hears_over_others(gossiping: Road, nursery: trio.Nursery
     assert ears[0].heard == []
 
 
+@pytest.mark.slow
 async def test_words_of_a_stranger_are_not_heard(gossiping: Road, nursery: trio.Nursery) -> None:
     north, south, board = await in_line(gossiping, "north", "south", "board")
     # The board no longer goes by what north is; south does, and forwards.

@@ -44,7 +44,6 @@ async def asked(transport: Libp2pTransport) -> bytes:
     return await transport.request(name_of("hub"), b"", timeout_s=DEADLINE_S)
 
 
-@pytest.mark.slow
 async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> None:
     hub = await started(nursery, "hub", FIRST)
     second = hub.for_coalition(SECOND, answering(b"second"))

@@ -219,6 +219,7 @@ async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
     assert swarm.get_connections(b.get_id())
 
 
+@pytest.mark.slow
 async def test_a_peer_that_was_down_is_not_dialled_again(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a)

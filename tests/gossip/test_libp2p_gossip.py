@@ -26,6 +26,8 @@ from comity.protocol.errors import TransportError
 from ears import TOPIC, Ear, echo, port, until_heard
 from roads import DEADLINE_S, Road, Site, seed_of
 
+pytestmark = pytest.mark.slow_file
+
 MESHSUB = TProtocol("/meshsub/1.1.0")
 NANOSECONDS = 10**18
 
@@ -56,7 +58,6 @@ async def offers(site: Site, other: Site, *protocols: str) -> str | None:
     return chosen
 
 
-@pytest.mark.slow
 async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     south = await noise.start("south", echo, topic=TOPIC)
@@ -144,7 +145,6 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", LIES)
 async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery, lie: str) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
@@ -178,7 +178,6 @@ def signed_by(
     return rpc_pb2.RPC(publish=[said])
 
 
-@pytest.mark.slow
 async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_word(
     noise: Road, nursery: trio.Nursery
 ) -> None:
@@ -233,7 +232,6 @@ async def read_so_far(liar: Site, victim: Site, stream: INetStream) -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
-@pytest.mark.slow
 async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None
 ) -> None:
@@ -254,7 +252,6 @@ async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     assert b"x" not in [m.payload for m in ear.heard]
 
 
-@pytest.mark.slow
 async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
@@ -275,7 +272,6 @@ async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word
     await ear.hears(b"after")
 
 
-@pytest.mark.slow
 async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
@@ -298,6 +294,7 @@ async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
     assert len(verified) == 2 + 2 * BURST
 
 
+@pytest.mark.quick
 async def test_old_messages_said_again_cost_their_author_nothing(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
@@ -319,6 +316,7 @@ async def test_old_messages_said_again_cost_their_author_nothing(
     assert len(verified) == 2
 
 
+@pytest.mark.quick
 async def test_numbers_rise_with_time(
     noise: Road, nursery: trio.Nursery, verified: list[rpc_pb2.Message]
 ) -> None:
@@ -340,6 +338,7 @@ async def test_numbers_rise_with_time(
     assert last - first > 1_000
 
 
+@pytest.mark.quick
 async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nursery: trio.Nursery) -> None:
     south = await noise.start("south", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
@@ -352,6 +351,7 @@ async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nurs
     assert [m.payload for m in ear.heard] == [b"one"]
 
 
+@pytest.mark.quick
 async def test_a_message_that_is_too_long_ends_its_stream_only(noise: Road, nursery: trio.Nursery) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
@@ -362,6 +362,7 @@ async def test_a_message_that_is_too_long_ends_its_stream_only(noise: Road, nurs
     assert port(north).failures == 0
 
 
+@pytest.mark.quick
 async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio.Nursery) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
@@ -384,7 +385,6 @@ async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio
     assert ear.heard == []
 
 
-@pytest.mark.slow
 async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -416,7 +416,6 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     await until_heard(north, ear, b"after")
 
 
-@pytest.mark.slow
 async def test_no_thread_is_left_behind(noise: Road) -> None:
     before = threading.active_count()
     north = await noise.start("north", echo, topic=TOPIC)

@@ -27,7 +27,7 @@ from comity.protocol.limits import FRAME_BYTES_MAX
 from ears import TOPIC, echo
 from roads import Road, Site, drain, key_of, name_of, seed_of
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 PATIENCE_S = 30.0
 LOOK_EVERY_S = 0.02
 RELAY_PROCESS = """
@@ -119,7 +119,6 @@ async def asks(
     return None
 
 
-@pytest.mark.slow
 async def test_members_meet_through_the_one_that_can_be_reached(
     noise: Road, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
@@ -134,7 +133,6 @@ async def test_members_meet_through_the_one_that_can_be_reached(
     assert (hub.transport.relayed(), hub.transport.dialled()) == ({}, frozenset())
 
 
-@pytest.mark.slow
 async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,7 +154,6 @@ async def test_a_relay_sees_no_plaintext_of_requests_or_gossip(
     assert not any(word in seen for word in (b"a secret", b"/comity/", b"/meshsub"))
 
 
-@pytest.mark.slow
 async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +178,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
         assert (end.transport.faults(), end.transport.has_twin()) == ({}, False)
 
 
+@pytest.mark.quick
 async def test_a_message_added_inside_a_frame_ends_the_circuit(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +199,7 @@ async def test_a_message_added_inside_a_frame_ends_the_circuit(
     await until(lambda: any(each.ended for each in circuits))
 
 
+@pytest.mark.quick
 async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
     north, south, hub = await three(noise)
     swarm = inside(hub)._swarm
@@ -212,7 +211,6 @@ async def test_a_relay_cannot_pose_as_a_peer(noise: Road) -> None:
     await through(hub.name, north, south)
 
 
-@pytest.mark.slow
 async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -236,7 +234,6 @@ async def test_a_relay_that_drops_traffic_or_stops_is_replaced(
     await through(late.name, north, south)
 
 
-@pytest.mark.slow
 async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libp2p_relay, "BEAT_S", 0.2)
     north, south, second = [await noise.start(name, echo) for name in ("north", "south", "second")]
@@ -260,7 +257,6 @@ async def test_a_frozen_relay_is_replaced(noise: Road, monkeypatch: pytest.Monke
             await process.wait()
 
 
-@pytest.mark.slow
 async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +288,7 @@ async def test_a_silent_address_is_passed_and_a_working_one_is_preferred(
     assert all(event.up for event in drain(events))
 
 
+@pytest.mark.quick
 async def test_a_relay_serves_only_two_members_of_one_coalition(noise: Road, nursery: trio.Nursery) -> None:
     north, south, hub = await three(noise)
     elsewhere = await noise.start("elsewhere", echo)
@@ -328,7 +325,6 @@ async def test_coalitions_share_a_circuit(noise: Road, nursery: trio.Nursery) ->
     assert await north.ask(south, b"first") == b"first"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bound", ["CIRCUITS_PER_PEER_MAX", "CIRCUITS_MAX"])
 async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyPatch, bound: str) -> None:
     monkeypatch.setattr(libp2p_relay, bound, 1)
@@ -343,7 +339,6 @@ async def test_a_relay_keeps_its_bounds(noise: Road, monkeypatch: pytest.MonkeyP
     assert (await asks(west, hub, south) is None) is (bound == "CIRCUITS_MAX")
 
 
-@pytest.mark.slow
 async def test_a_stalled_circuit_holds_up_no_other(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
     north, south, west, hub = [await noise.start(name, echo) for name in ("north", "south", "west", "hub")]
     introduce([north, south, west], hub)
@@ -381,6 +376,7 @@ async def test_a_peer_that_ignores_a_window_is_disconnected(noise: Road) -> None
     await until(lambda: conn.is_closed)
 
 
+@pytest.mark.quick
 async def test_a_cancelled_write_leaves_with_the_next() -> None:
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))

@@ -137,6 +137,7 @@ async def bare(nursery: trio.Nursery) -> Bare:
     return bare
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("security", ["noise", "tls"])
 async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, security: str) -> None:
     north, south = await Road(security, nursery).pair(echo, echo)
@@ -191,6 +192,7 @@ async def test_a_member_is_known_by_its_key_and_not_by_its_address(noise: Road) 
     assert caught.value.reason is Reason.UNREACHABLE
 
 
+@pytest.mark.slow
 async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> None:
     north = await noise.start("north", echo)
     south = await noise.start("south", echo)
@@ -319,6 +321,7 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, b
     assert swarm._streams == {}
 
 
+@pytest.mark.slow
 async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
     noise: Road, nursery: trio.Nursery, bare: Bare
 ) -> None:
@@ -383,6 +386,7 @@ async def test_a_second_stream_takes_over_from_the_first(noise: Road, bare: Bare
         assert b"\x94\x01\x02\x07\xc4\x00" in await second.read(1_000)
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("protocol", ["/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", ""])
 async def test_nothing_is_offered_but_our_protocol(noise: Road, bare: Bare, protocol: str) -> None:
     north = await noise.start("north", echo)

@@ -67,6 +67,7 @@ def test_what_is_not_a_tcp_address_is_refused(address: str) -> None:
         parse_address(address)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_any_text_is_an_address_or_a_config_error(text: str) -> None:
     for address in (text, f"/ip4/{text}/tcp/1", f"/ip6/{text}/tcp/1", f"/dns/{text}/tcp/1"):

@@ -14,7 +14,7 @@ from comity.protocol.errors import ConfigError
 from ears import echo
 from roads import DEADLINE_S, Road, drain, in_key_order, key_of, name_of
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 
 
 class Gate:
@@ -56,7 +56,6 @@ async def test_a_mebibyte_goes_both_ways(road: Road) -> None:
     assert await north.ask(south, payload) == payload
 
 
-@pytest.mark.slow
 async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
     """Large and small, answered in another order than asked, in both directions."""
     gates: dict[bytes, trio.Event] = {bytes([n]): trio.Event() for n in range(24)}
@@ -93,7 +92,6 @@ async def test_many_requests_at_once_are_not_mixed(road: Road) -> None:
     assert all(answer == payload[::-1] for (_, payload), answer in answers.items())
 
 
-@pytest.mark.slow
 async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate)
@@ -105,6 +103,7 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
     assert gate.seen == [(north.name, b"slow"), (north.name, b"next")]
 
 
+@pytest.mark.quick
 async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     with pytest.raises(RequestError) as caught:
@@ -113,6 +112,7 @@ async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
     assert await north.ask(south, b"still") == b"still"
 
 
+@pytest.mark.quick
 async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     north = await road.start("north", echo)
     south = await road.start("south", echo)
@@ -125,6 +125,7 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     assert north.transport.connected() == frozenset()
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 async def test_a_stranger_is_refused(road: Road) -> None:
     """The stranger dials first, and the others have long met when it is looked at again."""
@@ -167,6 +168,7 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
     assert list(drain(events)) == [PeerEvent(south.name, up=False), PeerEvent(south.name, up=True)]
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -> None:
     gate = Gate()
@@ -237,7 +239,6 @@ async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
     assert await north.ask(south, b"later") == b"later"
 
 
-@pytest.mark.slow
 async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate, bounds=(Bounds(in_flight=2), Bounds()))
@@ -260,6 +261,7 @@ async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
     assert (north.name, b"no place") not in gate.seen
 
 
+@pytest.mark.quick
 async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest.LogCaptureFixture) -> None:
     async def tenfold(_peer: str, payload: bytes) -> bytes:
         return payload * 10
@@ -290,7 +292,6 @@ async def test_a_handler_that_fails_fails_one_request_only(
     assert await north.ask(south, b"good") == b"good"
 
 
-@pytest.mark.slow
 async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await north.stop()
@@ -300,6 +301,7 @@ async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     assert caught.value.reason is Reason.UNREACHABLE
 
 
+@pytest.mark.quick
 async def test_peers_that_would_be_one_are_refused_and_nothing_changes(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     twice = [south.peer, Peer(south.name, key_of("other"))]

@@ -11,6 +11,8 @@ from comity.gossip.transport import Fault, Peer, PeerFault
 from ears import echo
 from roads import DEADLINE_S, Road, Site, key_of
 
+pytestmark = pytest.mark.slow
+
 LOOK_EVERY_S = 0.05
 
 
@@ -35,7 +37,6 @@ async def test_nobody_at_an_address_is_a_fault_of_the_network(noise: Road) -> No
     await fault_of(north, south.name, Fault.UNREACHABLE)
 
 
-@pytest.mark.slow
 async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     (address,) = south.peer.addresses
@@ -44,7 +45,6 @@ async def test_another_node_at_an_address_is_a_fault_of_identity(noise: Road) ->
     assert found.detail == address
 
 
-@pytest.mark.slow
 async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> None:
     north, south = await noise.start("north", echo), await noise.start("south", echo)
     north.transport.set_peers([south.peer])
@@ -54,7 +54,6 @@ async def test_a_node_that_does_not_know_our_key_turns_us_away(noise: Road) -> N
     assert north.transport.faults() == {}
 
 
-@pytest.mark.slow
 async def test_two_nodes_with_one_key_are_noticed_by_both_and_by_their_peer(
     noise: Road, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,6 +24,8 @@ from houses import DEADLINE_S, DRAFTED, found, hand_of, sign, street
 from waiting import Wait
 from world import NORTH, RULES, policy_body
 
+pytestmark = pytest.mark.slow
+
 
 def drafted(home: Home, path: Path) -> Path:
     """Write the next configuration version, drafted some time ago."""
@@ -65,7 +67,6 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
         assert "is still starting" in (await run(home, *words, status=3)).errors
 
 
-@pytest.mark.slow
 async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones(place: Path) -> None:
     async with solo(place) as house:
         file = drafted(house.home, place / "next.toml")

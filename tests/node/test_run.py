@@ -123,6 +123,7 @@ async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest
         await begin(home, clock=ManualClock(drafted - 60))
 
 
+@pytest.mark.slow
 async def test_one_process_holds_a_store(place: Path) -> None:
     home = found(place, SOLO)[NORTH]
     async with street() as here:
@@ -143,6 +144,7 @@ async def test_a_socket_that_answers_is_not_taken(place: Path) -> None:
         listener.close()
 
 
+@pytest.mark.slow
 async def test_a_socket_that_was_left_behind_is_replaced(place: Path) -> None:
     home = found(place, SOLO)[NORTH]
     left = socket.socket(socket.AF_UNIX)
@@ -238,7 +240,6 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     assert len(refreshed) == 2
 
 
-@pytest.mark.slow
 async def test_members_that_all_moved_meet_with_the_file_of_one_home(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -346,7 +347,7 @@ async def test_the_store_is_given_back_however_a_node_ends(place: Path) -> None:
     assert len(opened) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("made_anew", [False, True])
 async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     place: Path, *, made_anew: bool

@@ -58,7 +58,7 @@ def plain(value: Any) -> Any:
 # The value model
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", VECTORS["accepted"], ids=lambda case: case["name"])
 def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
     data, value = bytes.fromhex(case["hex"]), plain(case["value"])
@@ -67,7 +67,7 @@ def test_a_canonical_spelling_is_read(case: dict[str, Any]) -> None:
     assert encode(value) == data == reference_encode(value)
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", VECTORS["rejected"], ids=lambda case: case["name"])
 def test_any_other_spelling_is_rejected(case: dict[str, Any]) -> None:
     with pytest.raises(DecodeError):
@@ -314,7 +314,7 @@ NOT_VALUES = {
 }
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("field", ["unknown", "inner", "count", "table"])
 @pytest.mark.parametrize("name", NOT_VALUES)
 def test_what_is_no_value_stands_in_no_field_known_or_not(field: str, name: str) -> None:

@@ -45,7 +45,7 @@ def test_the_pre_authentication_encoding_is_that_of_dsse() -> None:
     assert pre_authentication_encoding("é", b"") == b"DSSEv1 2 \xc3\xa9 0 "
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(8)
 @every_kind
 def test_the_id_is_the_digest_of_what_was_signed(kind: str) -> None:
     record = RECORDS[kind]
@@ -54,7 +54,7 @@ def test_the_id_is_the_digest_of_what_was_signed(kind: str) -> None:
     assert record.id == record_id(record.header_bytes) == hashlib.sha256(signed).digest()
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @every_kind
 def test_a_record_travels_as_it_was_signed(kind: str) -> None:
     record = RECORDS[kind]
@@ -94,7 +94,7 @@ def test_the_size_counts_too() -> None:
         assemble(seal_header(header), body, SOME)
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @every_kind
 def test_an_erased_body_leaves_the_record_standing_in_the_execution_log_only(kind: str) -> None:
     record = RECORDS[kind]

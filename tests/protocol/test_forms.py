@@ -55,6 +55,7 @@ def parts(info: mi.Type, path: str, depth: int) -> Iterator[tuple[str, mi.Type, 
             pass
 
 
+@pytest.mark.slow
 def test_no_form_holds_a_float_or_anything_outside_of_the_model() -> None:
     allowed = (
         mi.BoolType | mi.IntType | mi.StrType | mi.BytesType | mi.LiteralType | mi.EnumType | mi.NoneType
@@ -69,6 +70,7 @@ def test_no_form_holds_a_float_or_anything_outside_of_the_model() -> None:
         assert strange == [], form
 
 
+@pytest.mark.slow
 def test_every_integer_is_bounded_within_64_bits() -> None:
     for form in FORMS:
         for path, info, _ in parts(mi.type_info(form), form.__name__, 0):
@@ -81,6 +83,7 @@ def test_every_integer_is_bounded_within_64_bits() -> None:
                 assert all(type(value) in (int, str) for value in info.values), path
 
 
+@pytest.mark.slow
 def test_every_byte_string_is_bounded() -> None:
     for form in FORMS:
         for path, info, _ in parts(mi.type_info(form), form.__name__, 0):
@@ -108,6 +111,7 @@ def test_none_is_never_written() -> None:
                 assert field.default is None, (form, field.name)
 
 
+@pytest.mark.slow
 def test_every_form_fits_the_depth() -> None:
     for form in FORMS:
         deepest = max(depth for _, _, depth in parts(mi.type_info(form), form.__name__, 0))

@@ -40,7 +40,7 @@ ANSWERS: tuple[type[Form], ...] = (
 )
 
 
-@pytest.mark.mostly_slow(12)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", REQUESTS + ANSWERS, ids=lambda form: form.__name__)
 def test_a_frame_is_read_back_on_its_own_side_only(form: type[Form]) -> None:
     ours, theirs = (decode_request, decode_answer) if form in REQUESTS else (decode_answer, decode_request)

@@ -29,6 +29,8 @@ from comity.protocol.writing.identifiers import sha256
 from specimens import NORTH, Pen, digest, specimens
 from strategies import values
 
+pytestmark = pytest.mark.slow_file
+
 RECORDS = specimens()
 KINDS = sorted(RECORDS)
 BUNDLE = Bundle(
@@ -76,13 +78,13 @@ def survives(parse: Callable[[bytes], object], data: bytes) -> object:
         return None
 
 
+@pytest.mark.quick
 @given(st.sampled_from(PARSERS), st.binary(max_size=200))
 @example(read_record, b"")
 def test_noise(parse: Callable[[bytes], object], data: bytes) -> None:
     survives(parse, data)
 
 
-@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(PARSERS), values)
 def test_any_value(parse: Callable[[bytes], object], value: Any) -> None:
@@ -115,7 +117,6 @@ def mutated(draw: st.DrawFn, originals: list[bytes]) -> bytes:
     return bytes(data)
 
 
-@pytest.mark.slow
 @EXAMPLES
 @given(mutated([r.encoded() for r in RECORDS.values()]))
 def test_a_mutated_record(data: bytes) -> None:
@@ -126,7 +127,6 @@ def test_a_mutated_record(data: bytes) -> None:
         assert record.encoded() == data
 
 
-@pytest.mark.slow
 @given(mutated([BUNDLE.encoded()]))
 def test_a_mutated_bundle(data: bytes) -> None:
     found = survives(decode_bundle, data)
@@ -134,12 +134,14 @@ def test_a_mutated_bundle(data: bytes) -> None:
         assert found.encoded() == data
 
 
+@pytest.mark.quick
 @given(mutated(list(FRAMES)))
 def test_a_mutated_frame(data: bytes) -> None:
     survives(decode_request, data)
     survives(decode_answer, data)
 
 
+@pytest.mark.quick
 @given(st.sampled_from([r.header_bytes for r in RECORDS.values()]), st.integers(0, 10_000), st.integers(0, 7))
 def test_no_bit_of_a_header_can_change_without_the_id(header: bytes, at: int, bit: int) -> None:
     changed = bytearray(header)
@@ -197,7 +199,6 @@ strange = st.one_of(
 )
 
 
-@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
 def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
@@ -219,7 +220,6 @@ def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) ->
     assert len(encode(form)) <= len(body)
 
 
-@pytest.mark.slow
 @EXAMPLES
 @given(st.sampled_from(KINDS), st.data())
 def test_a_header_of_which_one_part_is_anything(kind: str, data: st.DataObject) -> None:
@@ -277,7 +277,6 @@ BOMBS: dict[str, tuple[Callable[[bytes], object], Callable[[], bytes]]] = {
 }
 
 
-@pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_bomb_is_refused_soon(name: str) -> None:
     parse, make = BOMBS[name]
@@ -287,7 +286,6 @@ def test_a_bomb_is_refused_soon(name: str) -> None:
     assert time.process_time() - before < CPU_S_MAX
 
 
-@pytest.mark.slow
 def test_a_body_of_many_strange_fields_is_read_soon() -> None:
     names = [f"strange{i:06}" for i in range(40_000)]
     body = encode(
@@ -308,6 +306,7 @@ def test_a_body_of_many_strange_fields_is_read_soon() -> None:
     assert time.process_time() - before < CPU_S_MAX
 
 
+@pytest.mark.quick
 def test_nothing_over_its_bound_is_even_looked_at() -> None:
     for parse, size in (
         (read_record, RECORD_BYTES_MAX),

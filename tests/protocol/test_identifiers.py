@@ -97,19 +97,19 @@ BAD: list[tuple[Any, list[Any]]] = [
 ]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in GOOD for name in names])
 def test_a_name(kind: Any, name: Any) -> None:
     assert is_a(name, kind)
 
 
-@pytest.mark.mostly_slow(8)
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind, names in BAD for name in names])
 def test_no_name(kind: Any, name: Any) -> None:
     assert not is_a(name, kind)
 
 
-@pytest.mark.mostly_slow(16)
+@pytest.mark.mostly_slow(35)
 @pytest.mark.parametrize("kind", [MemberId, SpiffeId, AssetId, AssetPattern, ClassName, Realm, Code])
 @pytest.mark.parametrize(
     "hostile", ["a" * 60_000, "a." * 30_000, "a-" * 30_000, "a/" * 30_000 + "!", "*/" * 30_000]
@@ -171,7 +171,7 @@ def matched(pattern: str) -> frozenset[str]:
     return frozenset(asset for asset in WORLD if pattern_matches(pattern, asset))
 
 
-@pytest.mark.mostly_slow(8)
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_a_pattern_matches_what_its_model_matches(pattern: str) -> None:
     assert is_a(pattern, AssetPattern)

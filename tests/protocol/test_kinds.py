@@ -53,7 +53,7 @@ def test_the_table_cannot_be_written() -> None:
         KINDS["decree"] = KINDS["vote"]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.name)
 def test_polarity_log_and_erasure_fit_together(kind: Kind) -> None:
     assert bool(kind.outcomes) == (kind.polarity == "by_outcome")

@@ -27,7 +27,7 @@ def read_closely(data: bytes) -> SignedRecord | str:
         return read(data)
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", RECORDS)
 def test_a_record_is_read_plainly(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_: object) -> None:
@@ -37,6 +37,7 @@ def test_a_record_is_read_plainly(kind: str, monkeypatch: pytest.MonkeyPatch) ->
     assert isinstance(read(RECORDS[kind]), SignedRecord)
 
 
+@pytest.mark.slow
 @given(
     kind=st.sampled_from(sorted(RECORDS)),
     at=st.integers(min_value=0),
@@ -51,6 +52,7 @@ def test_changed_bytes_are_read_alike(kind: str, at: int, bit: int, *, near: boo
     assert read(bytes(data)) == read_closely(bytes(data))
 
 
+@pytest.mark.slow
 @given(kind=st.sampled_from(sorted(RECORDS)), end=st.integers(min_value=0), more=st.binary(max_size=4))
 def test_cut_and_lengthened_bytes_are_read_alike(kind: str, end: int, more: bytes) -> None:
     data = RECORDS[kind]

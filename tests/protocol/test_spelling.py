@@ -103,6 +103,7 @@ def test_a_part_does_not_look_like_two() -> None:
     assert assets_as_written(name) == name
 
 
+@pytest.mark.slow
 @given(PARTS, PARTS)
 def test_assets_come_back_and_differ_as_their_names_do(one: str, other: str) -> None:
     assert assets_as_written(asset_spelled(f"x/{one}")) == f"x/{one}"

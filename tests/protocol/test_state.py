@@ -112,6 +112,7 @@ def test_two_holdings_that_exchange_everything_agree(left: list[AnyRecord], righ
     assert everything(one) == everything(other)
 
 
+@pytest.mark.slow
 @given(arrivals)
 def test_the_answers_are_those_of_the_plain_set(arrived: list[AnyRecord]) -> None:
     state, held = State(arrived), {r.id: r for r in arrived}

@@ -58,6 +58,7 @@ def test_exactly_what_moves_cursors_and_turns_lines_is_unshown() -> None:
         assert is_a(ShortText, letter) is not unshown, f"U+{code:04X}"
 
 
+@pytest.mark.slow
 def test_every_text_of_every_form_is_one_that_can_be_shown() -> None:
     """By its grammar or by this rule, keys of maps among them."""
     bare: set[str] = set()

@@ -46,7 +46,7 @@ def test_every_kind_with_a_form_has_a_vector() -> None:
     assert set(VECTORS) == set(KINDS)
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(16)
 @every_vector
 def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
     """docs/spec/encoding.md, record.md and signatures.md, with hashlib and another Ed25519."""
@@ -72,7 +72,7 @@ def test_a_reader_from_the_specification_alone_agrees(kind: str) -> None:
     assert reference_encode([PAYLOAD_TYPE, header, signatures, body]).hex() == case["record"]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @every_vector
 def test_the_seeds_make_the_signatures(kind: str) -> None:
     case = vector(kind)
@@ -83,7 +83,7 @@ def test_the_seeds_make_the_signatures(kind: str) -> None:
         assert private.sign(bytes.fromhex(case["signed_bytes"])).hex() == signature["value"]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @every_vector
 def test_the_product_reads_the_vector(kind: str) -> None:
     case = vector(kind)

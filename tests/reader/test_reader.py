@@ -184,6 +184,7 @@ def refused_by_both(data: bytes) -> bool:
     return ours != "verified"
 
 
+@pytest.mark.slow
 @given(at=st.integers(0, len(GOOD["refused"]) - 1), count=st.integers(0, 40), put=st.binary(max_size=40))
 @settings(max_examples=40, deadline=None)
 def test_a_replaced_stretch_of_bytes_is_refused(at: int, count: int, put: bytes) -> None:
@@ -261,7 +262,7 @@ def test_a_fork_of_the_pinned_epoch_is_refused() -> None:
     assert both_say(fork, pinned, "a fork") == "pin_missed"
 
 
-@pytest.mark.mostly_slow(24)
+@pytest.mark.mostly_slow(521)
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.name)
 def test_a_bundle_written_by_the_pages(case: Any) -> None:
     data, genesis, second = writer.write(case.changes, case.after)
@@ -312,7 +313,7 @@ def test_the_reader_and_the_product_salt_a_digest_as_the_vector_does() -> None:
 TEXTS = json.loads((HERE.parent / "vectors" / "texts.json").read_text(encoding="utf-8"))
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", TEXTS["accepted"] + TEXTS["rejected"], ids=lambda case: case["name"])
 def test_texts_of_the_vectors(case: dict[str, str]) -> None:
     assert forms.fits("short", case["text"]) == (case in TEXTS["accepted"])
@@ -361,7 +362,7 @@ def test_the_program_says_by_its_exit_whether_a_bundle_verifies(tmp_path: Path) 
         assert ("level: signed" in ended.stdout) == (status == 0)
 
 
-@pytest.mark.mostly_slow(8)
+@pytest.mark.mostly_slow(10)
 @pytest.mark.parametrize(
     "name", [path.name for path in HERE.glob("*.py") if not path.name.startswith("test_")]
 )

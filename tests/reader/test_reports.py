@@ -45,7 +45,7 @@ def test_a_vector_gives_its_result(case: dict[str, Any]) -> None:
         assert not result.get("reason", "").startswith("malformed")
 
 
-@pytest.mark.mostly_slow(8)
+@pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize(
     "column", ["outcome", "at", "asset", "member", "purpose", "decision", "answer", "versions", "votes"]
 )

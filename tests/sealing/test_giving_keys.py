@@ -161,7 +161,6 @@ def test_many_partitions_take_one_request_and_a_lapsed_permit_is_renewed(here, a
     assert [(len(each.versions), each.permit in lapsed) for each, _ in asked] == [(len(names), False)]
 
 
-@pytest.mark.quick
 def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monkeypatch):
     rule = on("pooled", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
     study = sealed_study(here, SEALED, rule)

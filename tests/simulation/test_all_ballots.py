@@ -16,6 +16,8 @@ import pytest
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.machines.ballots import BallotStatements, Choice, may_commit, may_prepare
 
+pytestmark = pytest.mark.slow
+
 EPOCHS = (b"X", b"Y")
 NOTHING = b""
 
@@ -131,7 +133,6 @@ def alike(stands: Stands) -> Stands:
     return min(tuple(sorted(stands)), tuple(sorted(map(swapped, stands))))
 
 
-@pytest.mark.slow
 def test_no_run_chooses_two_epochs() -> None:
     states, fork = Walk(ballots=3).go()
     assert not fork, "\n".join(fork)

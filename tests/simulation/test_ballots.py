@@ -94,8 +94,6 @@ def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: b
     assert all(counts[what] >= 2 for what in changes + faults), counts
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
@@ -118,6 +116,8 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
     town.check_epochs()
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize("seed", RECOVERY_SEEDS)
 def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""

@@ -16,6 +16,8 @@ from comity.node.core.core import CoalitionCore
 from crashing import Death, MortalStore
 from restarts import DEADLINE_S, Storm, Town
 
+pytestmark = pytest.mark.slow
+
 SEEDS, THOROUGH_SEEDS = (*range(5), 8), 96
 """An ordinary run includes each seed that is listed with a planted fault."""
 
@@ -62,7 +64,6 @@ def weather(seed: int) -> Town:
     return town
 
 
-@pytest.mark.slow
 def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
     """A storm in which nothing happens would show nothing: every fault has to happen, too."""
     counts: Counter[str] = Counter()
@@ -72,7 +73,6 @@ def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
     assert all(counts[what] >= 2 for what in ("kill", "power", "disk", "full", "deaf")), counts
 
 
-@pytest.mark.slow
 def test_a_storm_is_the_same_every_time() -> None:
     def trace(seed: int, seconds: float) -> str:
         town = told(seed)
@@ -123,7 +123,6 @@ def _kind(kept: Any) -> str:
     ("plant", "seed"),
     [(planted_no_margin, 8), (planted_vote_before_storing, 0), (planted_votes_forgotten, 0)],
 )
-@pytest.mark.slow
 def test_planted_faults_are_found(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

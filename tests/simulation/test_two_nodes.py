@@ -63,7 +63,7 @@ def is_split(seed: int, members: tuple[str, ...], liars: int, doubled: int) -> b
     return {PermittedByQuorum, RefusedByQuorum} <= decisions
 
 
-@pytest.mark.mostly_slow(6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "liars", "doubled", "breaks"),
     [

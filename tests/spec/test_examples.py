@@ -72,7 +72,7 @@ def released() -> dict[str, Any]:
     return records
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("page", PAGES)
 def test_every_page_has_an_example_before_its_rules(page: str) -> None:
     text = (SPEC / f"{page}.md").read_text(encoding="utf-8")
@@ -109,6 +109,7 @@ def test_examples_are_read_as_they_are_meant() -> None:
     assert differs("ac", b"\xab") is not None
 
 
+@pytest.mark.slow
 def test_the_example_of_a_vote_is_what_was_voted() -> None:
     vote = released()["vote"]
     assert differs(shown(example_of("decision"), "vote    {"), plain(vote.body)) is None

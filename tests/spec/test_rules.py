@@ -53,7 +53,7 @@ def test_rows_stand_in_the_order_of_the_pages() -> None:
     assert order == sorted(order)
 
 
-@pytest.mark.mostly_slow(16)
+@pytest.mark.mostly_slow(175)
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: f"{rule['page']}: {rule['says'][:40]}")
 def test_the_tests_of_a_row_exist(rule: dict[str, Any]) -> None:
     assert set(rule) == {"page", "section", "says", "shown_by"}

@@ -128,6 +128,7 @@ def _inputs_turned(intent: SignedRecord, author: Any) -> SignedRecord:
     )
 
 
+@pytest.mark.slow
 def test_sets_of_governance_are_read_in_any_order() -> None:
     """Classes of the taxonomy, observers, publishers, and what a credential grants, turned round."""
     policy, taxonomy = policy_body(observers=(NORTH, SOUTH)), taxonomy_body()
@@ -162,6 +163,7 @@ def test_sets_of_governance_are_read_in_any_order() -> None:
     assert said[0] == said[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "value"),
     [

@@ -121,7 +121,6 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
     assert "two successors" in admitted(place, north.path, "board.example", status=2)
 
 
-@pytest.mark.slow
 def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None:
     """What it drafted before it signs no more."""
     north = found(place, (NORTH, SOUTH))[NORTH]
@@ -133,7 +132,7 @@ def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None
     comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
-@pytest.mark.slow
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("command", ["sign", "admit", "publish"])
 def test_the_note_is_on_disk_before_a_signature_leaves(
     place: Path, monkeypatch: pytest.MonkeyPatch, command: str

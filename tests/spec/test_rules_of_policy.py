@@ -39,6 +39,7 @@ def codes_of(text: str) -> set[str]:
     return {problem.code for problem in read_statements(text).problems}
 
 
+@pytest.mark.slow
 def test_exactly_the_listed_characters_are_forbidden() -> None:
     """At the edges of each range, and outside of strings and comments as well as inside."""
     ranges = forbidden_ranges()

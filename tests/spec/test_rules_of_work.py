@@ -83,6 +83,7 @@ async def made(node: RunningNode, answer: StepAnswer, start: str) -> ActuationAn
     return await node.service.call(lambda: actuations.actuate(node.core, form))
 
 
+@pytest.mark.slow
 async def test_a_start_is_on_disk_before_work_begins(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +157,7 @@ def core_of(world: World, name: str) -> CoalitionCore:
     return core
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", ["", f"spiffe://{SOUTH}/node/n1", f"spiffe://{FOUR[-1]}/node/n1"])
 def test_who_sent_a_request_changes_no_judgement(sender: str) -> None:
     """One ask, handed in by its author, by its voter's own organization, or by a third: the same vote, to the byte."""

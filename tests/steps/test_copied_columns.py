@@ -189,7 +189,6 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
     assert [_is_wider(permit(least), permit(5)) for least in (5, 2)] == [False, True]
 
 
-@pytest.mark.quick
 def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
     make("own/raw", renamed(PEOPLE))
     copy("own/raw", "out/wildcard")
@@ -349,8 +348,6 @@ def materialized(manager, *assets):
     return defs.resolve_implicit_global_asset_job_def().execute_in_process()
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("is_own", [True, False])
 def test_assets_graphs_and_multi_assets_of_dagster(north, is_own):
     schema = dg.TableSchema.from_name_type_dict({"contact": "string", "days": "int"})

@@ -98,8 +98,6 @@ def exported(asset="export"):
     return pd.read_parquet(f"data/{getattr(asset, 'name', asset)}.parquet").to_dict("list")
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("columns", [None, list(PEOPLE)])
 def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
     write(MASK)

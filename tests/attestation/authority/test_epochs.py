@@ -335,6 +335,7 @@ def test_a_chain_is_read_from_its_genesis() -> None:
 # Whatever the members
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from([f"m{i}.example" for i in range(6)]), min_size=1, max_size=6), st.integers(0, 8)
 )

@@ -88,6 +88,7 @@ def test_wycheproof_agrees(vectors: Path) -> None:
     assert looked_at == suite["numberOfTests"] == 151
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=32, max_size=32), st.binary(max_size=200))
 def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes) -> None:
     signer = SigningKey.from_seed(seed)

@@ -69,7 +69,7 @@ def by(pen: Pen, kind: str, **header: Any) -> SignedRecord:
 # Genuine
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("kind", sorted(set(RECORDS) - {"epoch"}))
 def test_every_specimen_verifies(kind: str) -> None:
     directory = full_directory()

@@ -58,7 +58,6 @@ def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
     assert computed == {edition}
 
 
-@pytest.mark.slow
 def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = engine_id()
     original = judgement_module._state
@@ -70,6 +69,7 @@ def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.Monk
     assert results_digest(vectors()) != honest
 
 
+@pytest.mark.slow
 def test_an_engine_whose_votes_end_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = engine_id()
     original = judgement_module._expires

@@ -66,6 +66,7 @@ def test_a_refusal_is_verified_too() -> None:
     assert report.targets[0]["kind"] == "refusal"
 
 
+@pytest.mark.slow
 def test_bundle_is_the_same_every_time() -> None:
     assert Pooled.told().bundle().encoded() == DATA
 

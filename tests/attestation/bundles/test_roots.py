@@ -153,11 +153,13 @@ def test_any_text_is_roots_or_a_config_error(text: str | bytes) -> None:
         parse_roots(text)
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8")))
 def test_quoted_text_is_read_as_it_was(text: str) -> None:
     assert parse_toml(f"a = {quote(text)}", 10_000, "x").values == {"a": text}
 
 
+@pytest.mark.slow
 @given(st.integers(0, 253_402_300_799))
 def test_a_written_date_is_read_as_it_was(seconds: int) -> None:
     assert seconds_of(parse_toml(f"a = {date_of(seconds)}", 100, "x").values["a"]) == seconds

@@ -93,6 +93,7 @@ def test_changed_registers_get_tier_0(samples, amd):
         unsound(judged(samples[1] | {"tpm_quote": quote | {"pcrs": pcrs}}, amd), check)
 
 
+@pytest.mark.slow
 def test_unsigned_bytes_change_nothing_and_signed_bytes_do(samples, amd):
     sample, hcl = samples[1], hcl_of(samples[1])
     end, good = 1236 + 1110, judged(samples[1], amd)

@@ -38,6 +38,7 @@ def holds(actual, wanted):
     return actual.partition(":")[0] == start and words in actual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda evidence: evidence.kind)
 def test_the_rules_of_every_kind(evidence):
     report = evidence.quoted.report
@@ -69,6 +70,7 @@ def test_made_evidence_is_the_same_on_every_machine():
 # SEV-SNP
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
     ("deviation", "wanted"),
     [
@@ -96,6 +98,7 @@ def test_a_report_deviates(deviation, wanted):
     assert holds(outcome(snp(NONCE, T, **deviation)), wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vlek", [False, True])
 @pytest.mark.parametrize("firmware", ["milan:1.2.3.200", "genoa:1.2.3.200", "turin:1.2.3.200.5"])
 def test_the_facts_of_a_report(firmware, vlek):
@@ -181,7 +184,7 @@ def levels(*listed):
     return {"info": {"tcbLevels": listed}}
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("deviation", "wanted"),
     [

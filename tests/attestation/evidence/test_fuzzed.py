@@ -50,7 +50,7 @@ def tier(evidence, quoted=None, endorsements=None):
     return verdict.tier
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVIDENCE)
 def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)
@@ -69,7 +69,7 @@ def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
             assert tier(evidence, endorsements=tuple(changed)) <= original
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("name", ["snp", "tdx", "nitro"])
 def test_a_flipped_bit_gives_tier_0(name, thorough):
     evidence, dice = EVIDENCE[name], random.Random(name)

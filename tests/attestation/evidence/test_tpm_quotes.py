@@ -82,6 +82,7 @@ def test_swtpm_cannot_hide_its_version_in_the_owner_hierarchy(swtpm):
     assert judged(quote_by(swtpm, template, "00000001 000b 03 fffb00", 0x40000001)).tier == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template",
     [

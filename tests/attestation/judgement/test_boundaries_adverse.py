@@ -260,6 +260,7 @@ def test_a_report_against_the_ask_changes_nothing() -> None:
     assert table.weigh([table.said_of(table.ask.id)]) == AdverseEffects()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("by", "observers", "counts"),
     [
@@ -494,6 +495,7 @@ def test_two_of_one_slot_strike_each_other() -> None:
 # How much a vote names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [ADVERSE_PER_VOTE_MAX - 1, ADVERSE_PER_VOTE_MAX, ADVERSE_PER_VOTE_MAX + 3])
 def test_what_a_vote_cannot_name_has_no_effect(count: int) -> None:
     table = Table()

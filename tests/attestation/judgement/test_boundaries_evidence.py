@@ -75,6 +75,7 @@ def test_what_a_publisher_signed_besides_recognises_nothing() -> None:
     assert (found.tier, problem) == (0, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "recognised"),
     [
@@ -284,6 +285,7 @@ def test_of_what_several_policies_have_a_word_weigh_the_least_holds(
     assert found == [("observation", NORTH, wanted)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alter", "counts"),
     [

@@ -90,6 +90,7 @@ class Made:
         )
 
 
+@pytest.mark.slow
 def test_an_actuation_exactly_as_it_was_permitted_is_lineage() -> None:
     made = Made()
     assert made.problem() is None
@@ -181,6 +182,7 @@ def test_somebody_elses_permit_permits_nothing() -> None:
     assert made.problem(actuation=actuation, start=start) == "not_permitted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"generation": 2}, {"previous": OTHER}])
 def test_a_slot_that_was_not_asked_for(changes: dict[str, Any]) -> None:
     made = Made()
@@ -193,6 +195,7 @@ def content(made: Made, *columns: str) -> VerifiedRecord[Any]:
     )
 
 
+@pytest.mark.slow
 def test_columns_are_those_of_the_claim() -> None:
     made = Made()
     assert made.problem(actuation=content(made, "x", "y", "z")) is None
@@ -350,6 +353,7 @@ def transitions(
     return transitions_for(asset, purpose, relied, made.north.holdings.epoch, t)
 
 
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("tier_to", "kind", "by", "lacking"),
     [
@@ -372,6 +376,7 @@ def test_trust_steps_down_where_every_owner_says_so(
     assert all(finding.mode is Mode.DEFER for finding in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tier", "steps"), [(1, True), (2, False), (3, False)])
 def test_trust_that_stays_or_rises_needs_no_word(tier: int, *, steps: bool) -> None:
     made = Made()
@@ -380,7 +385,7 @@ def test_trust_that_stays_or_rises_needs_no_word(tier: int, *, steps: bool) -> N
     assert bool(both) == steps
 
 
-@pytest.mark.mostly_slow(7)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "holds"),
     [
@@ -399,6 +404,7 @@ def test_a_transition_holds_for_its_time_and_purpose(changes: dict[str, Any], *,
     assert bool(transitions(made, record)) == holds
 
 
+@pytest.mark.slow
 def test_a_transition_holds_for_the_outputs_that_it_names() -> None:
     made = Made()
     record = made.world[SOUTH].transition(OUTPUT)

@@ -379,6 +379,7 @@ def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports() -> 
     assert (narrow.claims[0].mode, narrow.claims[0].extent.columns) == (Mode.RESTRICT, ((0, 1),))
 
 
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("odd", FOUR)
 @pytest.mark.parametrize(
     "worse",
@@ -476,6 +477,7 @@ def claim(index: int = 0, mode: Mode = Mode.EXECUTE, extent: Extent = WHOLE, **f
     return Claim(index=index, mode=mode, extent=extent, **given)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [

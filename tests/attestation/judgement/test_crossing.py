@@ -39,6 +39,7 @@ def test_an_owner_that_is_a_member_has_to_consent(world: World) -> None:
     assert [(need.code, need.parameters) for need in tracked.needs] == [("consent", {"member": SOUTH})]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "cause"), [({"realm": "preview/pr-1"}, "preview_input"), ({"tier": 1}, "trust_slope")]
 )

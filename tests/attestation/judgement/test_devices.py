@@ -90,7 +90,7 @@ def decided_by(result: EvidenceResult) -> tuple[int, str]:
     return result.tier, line.check if result.tier < 3 else ""
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(14)
 @pytest.mark.parametrize(
     ("quote", "machines", "wanted"),
     [
@@ -150,6 +150,7 @@ def test_bytes_that_are_no_evidence_get_a_verdict() -> None:
         assert decided_by(found) == (0, "form")
 
 
+@pytest.mark.slow
 def test_a_tpm_has_to_unwrap_the_challenges_of_more_members_than_may_lie() -> None:
     tpm, other = MadeTpm(), MadeTpm("other")
 
@@ -165,6 +166,7 @@ def test_a_tpm_has_to_unwrap_the_challenges_of_more_members_than_may_lie() -> No
     assert enrolled(TWO, TWO, machines={"roots": ()}) == (1, "maker")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "age", "wanted"),
     [
@@ -261,7 +263,6 @@ def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input
         assert {cause.code for cause in causes} == (set() if counts else {"output_unsigned"})
 
 
-@pytest.mark.slow
 def test_a_drop_from_tier_three_waits_for_the_owner() -> None:
     world = world_of()
     institute = world[INSTITUTE]
@@ -318,7 +319,6 @@ def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
     assert asked.codes() == set()
 
 
-@pytest.mark.slow
 def test_expired_reference_values_do_not_crowd_out_those_in_force() -> None:
     world = world_of()
     old = (
@@ -347,6 +347,7 @@ def test_a_challenge_counts_only_under_a_key_of_a_member_that_is_in_force() -> N
         assert result_of(asked, evidence, first, changed).freshness == "stale"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"not_after": START}, {"not_before": START + 1}, {"type": "tdx"}])
 def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> None:
     asked = Asked(world=world_of())
@@ -357,6 +358,7 @@ def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> Non
     assert result_of(asked, *others, *(board.owner.write("endorsement", b, START) for b in bodies)).tier == 0
 
 
+@pytest.mark.slow
 def test_of_several_attestations_one_device_is_appraised_and_a_fresh_one_wins_a_tie() -> None:
     asked = Asked(world=world_of())
     board, institute, intent = asked.world[BOARD], asked.institute, asked.intent.id
@@ -387,6 +389,7 @@ def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_re
     )
 
 
+@pytest.mark.slow
 def test_another_member_cannot_crowd_out_the_endorsements_of_the_requester() -> None:
     world = world_of()
     junk = (Endorsement(NO_SALT, "snp", "", b"%d" % n, START - 1, START + 600) for n in range(20))

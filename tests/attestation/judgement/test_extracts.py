@@ -12,6 +12,8 @@ from comity.protocol.deciding.extracts import extract_of
 from stories import permit_of
 from world import INSTITUTE, NORTH, World, policy_body
 
+pytestmark = pytest.mark.slow
+
 RULES = """
 @id("base") permit(principal, action, resource);
 @id("stays") @mode("restrict") @reason("personal_column")

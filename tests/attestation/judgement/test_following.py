@@ -103,6 +103,7 @@ def clinic() -> Clinic:
     return Clinic()
 
 
+@pytest.mark.slow
 def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_where(clinic: Clinic) -> None:
     made = clinic.patients
     for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
@@ -120,6 +121,7 @@ def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_w
     assert judged.state.column_classes == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declares", [True, False])
 def test_a_class_follows_a_column_that_joins_have_renamed(*, declares: bool) -> None:
     columns = ("name_x", "name_1", "time_y", "namesake")
@@ -236,6 +238,7 @@ def test_the_rules_of_an_owner_see_the_classes_that_follow(clinic: Clinic) -> No
     assert clinic.kept("b", ("note", "time"), made, by=INSTITUTE) == ["time"]
 
 
+@pytest.mark.slow
 def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> None:
     world, columns = clinic.world, ("name", "time")
     pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
@@ -275,6 +278,7 @@ def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic)
     assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
 
 
+@pytest.mark.slow
 def test_origins_are_left_out_before_a_class_is_lost() -> None:
     clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
     tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
@@ -328,6 +332,7 @@ def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tu
     assert clinic.kept("out/x", asked, people, column_notes=notes) == ["work_email", "days"]
 
 
+@pytest.mark.slow
 def test_only_its_own_policy_lowers_a_class_by_a_wildcard() -> None:
     lowered = entry("export", "outgoing", email="plain", days="plain")
     clinic = Clinic(naming(lowered, *NAMES), edition=Edition.FOURTH)

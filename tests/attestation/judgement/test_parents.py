@@ -66,6 +66,7 @@ def test_a_parent_comes_before_its_child() -> None:
     assert [cause.code for cause in child.outcome.causes] == ["lineage_wrong"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("permit", "index", "standing"),
     [

@@ -62,6 +62,7 @@ def test_only_who_could_fail_a_version_says_that_it_passed(observers: tuple[str,
     assert asked(world, (north,), "2").mode == ("execute" if observers else "defer")
 
 
+@pytest.mark.slow
 def test_what_is_no_passed_check_of_that_name_is_none() -> None:
     world, north, _ = story()
     clinic = world[NORTH]
@@ -82,6 +83,7 @@ def test_what_is_no_passed_check_of_that_name_is_none() -> None:
     assert asked(world, (north,), "1").mode == "defer"
 
 
+@pytest.mark.slow
 def test_a_passed_check_that_was_taken_back_is_none() -> None:
     world, north, _ = story()
     said = world[NORTH].checked(north, "row_count")

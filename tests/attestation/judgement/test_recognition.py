@@ -27,6 +27,8 @@ from regions import CLASSES, VOUCHED_RULE, Border, above, answer_of, recognition
 from stories import crossing, permit_of, released, roots_of, share
 from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, World
 
+pytestmark = pytest.mark.slow_file
+
 EAST, WEST = "east.example", "west.example"
 REGION = (NORTH, SOUTH, EAST, WEST)
 """NORTH carries what SOUTH has made."""
@@ -110,7 +112,6 @@ def test_data_count_as_the_quorum_states_them(story):
     assert [each.code for each in claim.state.restrictions] == ["min_group_rows"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "is_carried", "condition"),
     [
@@ -154,7 +155,6 @@ LIES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
     story = told((NORTH, SOUTH, INSTITUTE))
@@ -167,6 +167,7 @@ def test_a_carrier_cannot_drop_what_the_quorum_states(lie):
     )
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     "changes",
@@ -188,7 +189,6 @@ def test_a_carrier_cannot_change_the_statement_or_get_a_changed_one_signed(story
     assert (answer.code, answer.detail) == ("not_vouched", "state_differs")
 
 
-@pytest.mark.slow
 def test_a_voucher_is_for_one_version_output_and_purpose(story):
     story.border.carry(story.wanted)
     other = replace(story.crossing, origin=origin_of(story.border.upper.genesis.id, [bytes(32)]))
@@ -197,7 +197,6 @@ def test_a_voucher_is_for_one_version_output_and_purpose(story):
     assert codes(story.decided(purpose="survival_study")) == MISSING
 
 
-@pytest.mark.slow
 def test_a_voucher_is_for_one_coalition_and_one_carrier():
     story = told((NORTH, EAST, INSTITUTE))
     (voucher,) = story.border.carry(story.wanted)
@@ -232,6 +231,7 @@ def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_cou
     assert counts == [True, False, False]
 
 
+@pytest.mark.quick
 def test_only_the_carrier_revokes_its_voucher(story):
     (voucher,), upper = story.border.carry(story.wanted), story.border.upper
     for member, standing in ((BOARD, "permitted"), (NORTH, "deferred")):
@@ -255,7 +255,6 @@ FORGERIES = {
 }
 
 
-@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("forged", FORGERIES.values(), ids=FORGERIES)
 def test_a_carrier_cannot_forge_a_quorum(story, forged):
     voucher = collected(story)
@@ -265,6 +264,7 @@ def test_a_carrier_cannot_forge_a_quorum(story, forged):
     assert story.decided().standing == "permitted"
 
 
+@pytest.mark.quick
 def test_a_carrier_cannot_found_a_region_of_its_own(story):
     own = World((NORTH,), edition=Edition.FOURTH)
     false = Border(own, story.border.upper, NORTH)
@@ -279,6 +279,7 @@ def test_a_carrier_cannot_found_a_region_of_its_own(story):
     assert codes(story.decided()) == MISSING
 
 
+@pytest.mark.quick
 def test_members_sign_for_a_day_at_most(story):
     carrier = story.border.carrier
     (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
@@ -289,6 +290,7 @@ def test_members_sign_for_a_day_at_most(story):
     )
 
 
+@pytest.mark.quick
 def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     carrier = story.border.carrier
     (collection,) = carrier.plan(carrier.look([story.wanted], START), START)
@@ -300,7 +302,6 @@ def test_a_word_of_a_liar_does_not_spoil_a_voucher(story):
     assert collection.lack().parameters["members"] == f"{EAST} (answer_unreadable), {WEST} (silent)"
 
 
-@pytest.mark.slow
 def test_all_absent_members_of_a_large_region_are_named():
     absent = [f"university-hospital-{number}.example" for number in range(8)]
     region = World((NORTH, *absent), edition=Edition.FOURTH)
@@ -348,7 +349,6 @@ def test_a_class_without_a_translation_refuses():
     assert cause.parameters == {"coalition": "region", "name": "quasi_identifier"}
 
 
-@pytest.mark.slow
 def test_a_result_needs_a_voucher_for_each_input(story):
     regional, upper = story.regional(), story.border.upper
     assert story.pooled(regional).permit.body.claims[0].state.vouched
@@ -359,7 +359,6 @@ def test_a_result_needs_a_voucher_for_each_input(story):
     assert codes(upper.decide(both)) == ("deferred", {"input_not_vouched"})
 
 
-@pytest.mark.slow
 def test_an_output_of_the_same_step_passes_its_crossings_on(story):
     story.border.carry(story.wanted)
     first = decode_body(story.border.intent(story.crossing)).classes[0]
@@ -392,6 +391,8 @@ def test_if_the_carrier_is_silent_no_step_reads_the_data_after_a_day(story):
     ]
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("why", ["wrong", "its input is wrong", "not agreed"])
 def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why):
     story = told()
@@ -414,6 +415,7 @@ def test_a_version_that_is_no_longer_good_gets_no_voucher_and_loses_its_own(why)
     assert codes(story.pooled(regional)) == MISSING
 
 
+@pytest.mark.quick
 def test_owners_agree_at_every_level(story):
     alliance, region = story.border.upper, story.border.lower
     second = Border(
@@ -453,7 +455,6 @@ def test_the_upper_coalition_learns_no_destination_that_it_has_not_named(story):
     assert b"released" not in voucher.encoded()
 
 
-@pytest.mark.slow
 def test_many_small_vouchers_become_one(story):
     wanted = [replace(story.wanted, asset=f"{NORTH}/shared/{number}") for number in range(SMALL_MAX + 2)]
     assert [len(story.border.carry(each)) for each in wanted] == [1] * len(wanted)

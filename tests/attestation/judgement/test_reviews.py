@@ -91,6 +91,7 @@ def test_code_of_an_agent_needs_the_review_of_another_person(said, mode):
     assert story.mode() == mode
 
 
+@pytest.mark.slow
 def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
     story = Story()
     story.say(REVIEWER, REVIEWED, not_after=START)
@@ -103,6 +104,7 @@ def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
     assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
 
 
+@pytest.mark.slow
 def test_the_word_of_the_intent_counts_for_nothing():
     story = Story()
     named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
@@ -112,6 +114,7 @@ def test_the_word_of_the_intent_counts_for_nothing():
     assert story.mode(story.intent("named")) == "execute"
 
 
+@pytest.mark.slow
 def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
     story = Story()
     review = story.say(REVIEWER, REVIEWED)
@@ -143,6 +146,7 @@ def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code():
     assert story.mode() == "defer"
 
 
+@pytest.mark.slow
 def test_each_owner_reviews_the_code_that_reads_its_data():
     story = Story()
     inputs = tuple(sorted(released(story.world, name).id for name in (NORTH, SOUTH)))

@@ -32,6 +32,7 @@ def places(thorough):
     return [(leaves[:size], index) for size, index in small + large]
 
 
+@pytest.mark.slow
 def test_a_growing_tree_has_the_root_of_the_rfc_at_each_size():
     tree, leaves = GrowingTree(), ids(130)
     for size, leaf in enumerate(leaves):

@@ -64,6 +64,7 @@ def test_a_request_has_at_most_63_hashes():
         parse_request(AddCheckpoint(1, tuple(ids(64)), b"note").encoded())
 
 
+@pytest.mark.slow
 def test_any_changed_leaf_gives_a_proof_that_readers_accept():
     for old, size in SIZES:
         held = over(LEAVES[:old])

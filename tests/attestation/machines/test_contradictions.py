@@ -100,6 +100,7 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other() -> None:
     assert proof_of(said.vote, said.tracked.ask) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["t", "intent", "scope", "key", "member", "kind"])
 def test_what_may_be_said_beside_each_other(name: str) -> None:
     """Another time, intent or scope, another key, another member: each votes for itself."""
@@ -169,6 +170,7 @@ def test_a_proof_waits_for_who_vouches_for_what_it_shows() -> None:
     assert holdings.discounted(said.world.genesis.id) == {SOUTH}
 
 
+@pytest.mark.slow
 def test_what_is_noticed_does_not_depend_on_the_order() -> None:
     said = Said()
     votes = [said.vote.record, said.another_vote()]
@@ -203,6 +205,7 @@ def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store() -> Non
     assert {record.id for record in pair} == {one.id, two.id}
 
 
+@pytest.mark.slow
 def test_who_contradicts_itself_without_end_fills_nothing() -> None:
     said = Said()
     votes = [said.another_vote(expires=START + 1 + number) for number in range(CONTRADICTIONS_MAX + 20)]
@@ -249,6 +252,7 @@ def test_a_key_that_counts_no_more_discounts_nobody() -> None:
     assert holdings.discounted(sha256(b"no epoch")) == frozenset()
 
 
+@pytest.mark.slow
 def test_two_of_the_largest_fit_into_a_proof() -> None:
     """Nobody escapes a proof by padding what it says with fields of a later version."""
     said = Said()

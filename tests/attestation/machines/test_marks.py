@@ -18,6 +18,8 @@ from comity.protocol.writing.envelope import SignedRecord
 from stories import permit_of, released, share
 from world import BOARD, COLUMNS, ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
+pytestmark = pytest.mark.slow_file
+
 WARY = RULES + (
     '@id("wary") @mode("defer") @reason("input_marked_unseen") @needs("approval(class=data-protection-officer)")\n'
     'forbid(principal, action == Action::"materialize", resource is Asset)\n'
@@ -65,6 +67,7 @@ def test_a_rule_may_ask_for_more_where_an_input_is_marked() -> None:
     assert "input_marked_unseen" in codes(tracked)
 
 
+@pytest.mark.quick
 def test_one_voter_that_knows_of_a_revocation_marks_for_itself() -> None:
     world, made = consumer(WARY)
     world.tell(world[NORTH].revoke(credential(world, NORTH).id), only=[BOARD])
@@ -88,6 +91,7 @@ def test_a_node_certificate_that_was_taken_back_marks_what_its_key_asked_for() -
     assert "input_marked_unseen" in codes(asked(world, made))
 
 
+@pytest.mark.quick
 def test_a_link_above_that_was_taken_back_marks_what_was_made_below() -> None:
     world = World(policy=policy_body(WARY))
     north = world[NORTH]
@@ -150,7 +154,6 @@ def test_what_was_made_from_something_wrong_stands_and_is_marked(rules: str) -> 
     assert all(vote.body.adverse == (said.id,) for vote in tracked.votes.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", [SOUTH, INSTITUTE, BOARD])
 def test_only_the_writer_and_owners_mark_what_was_made(who: str) -> None:
     world, made = consumer(WARY)
@@ -203,6 +206,7 @@ def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
     assert verify_bundle(bundle.encoded(), roots, ENGINES).level == "re-judged"
 
 
+@pytest.mark.quick
 def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() -> None:
     world = World()
     institute = world[INSTITUTE]
@@ -224,6 +228,7 @@ LOW_COUNTS = RULES + (
 )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("rules", "asset", "purposes", "outcome"),
     [
@@ -258,6 +263,7 @@ def test_a_version_with_more_than_policy_allows_by_now_is_not_put_back(
     assert answer.header.outcome == outcome
 
 
+@pytest.mark.quick
 def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
     """Two classes of one asset, of which one is written for good."""
     world = World()
@@ -287,6 +293,7 @@ def test_a_version_is_rolled_back_where_its_own_class_can_be() -> None:
     assert outcomes == ["rolled_back", "quarantined"]
 
 
+@pytest.mark.quick
 def test_a_mark_stays_while_the_writer_cannot_see_the_data_behind_a_crossing() -> None:
     world, made = consumer()
     north = world[NORTH]

@@ -17,8 +17,6 @@ from comity.protocol.writing.identifiers import sha256
 from waiting_intents import Waiting
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR
 
-pytestmark = pytest.mark.slow_file
-
 
 def reference_values(here: Waiting) -> SignedRecord:
     body = ReferenceValues(salt=NO_SALT, distributions=(CONTEXT.distributions,), code=(CONTEXT.code,))
@@ -40,6 +38,7 @@ NEWS: dict[str, Callable[[Waiting], SignedRecord]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("news", NEWS)
 def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def heard() -> tuple[list[bytes], list[frozenset[bytes]]]:
@@ -54,6 +53,7 @@ def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert quick == heard()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["start", "permit"])
 def test_a_missing_record_of_the_lineage_is_noticed(kind: str) -> None:
     here = Waiting(3, without=kind)
@@ -62,6 +62,7 @@ def test_a_missing_record_of_the_lineage_is_noticed(kind: str) -> None:
     assert all(now > then for now, then in zip(here.considered(), before, strict=True))
 
 
+@pytest.mark.slow
 def test_one_approval_has_two_of_many_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     here = Waiting(12)
     looked: list[bytes] = []
@@ -99,7 +100,6 @@ def test_news_for_many_leaves_time_for_votes(monkeypatch: pytest.MonkeyPatch) ->
     assert set(looked) == {intent.id for intent in here.intents}
 
 
-@pytest.mark.quick
 def test_more_news_than_are_remembered_concern_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "KEYS_MAX", 4)
     here = Waiting(3)

@@ -77,6 +77,7 @@ def test_a_column_that_the_same_step_would_get_again_is_not_withheld() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_passed_check_is_not_asked_for_again() -> None:
     """The step had it, and the lineage does not say so. Both policies ask for it."""
     world = World(policy=classed(RULES + CHECKED, sex="checked"))

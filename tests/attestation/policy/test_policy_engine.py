@@ -249,6 +249,7 @@ def test_too_many_kinds_of_column_are_refused_unseen() -> None:
 # Facts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("condition", "holds"),
     [

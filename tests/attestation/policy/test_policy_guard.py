@@ -140,6 +140,7 @@ PIECES: Final = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(PIECES, max_size=120).map(" ".join) | st.text(max_size=200))
 def test_any_text_is_compiled_or_refused_with_a_reason(text: str) -> None:
     for rules in (text, RULE.format(text)):

@@ -57,7 +57,7 @@ def test_a_pattern_that_matches_no_asset_of_a_member(pattern: str, known: str, u
     assert told(written) == ([(0, "pattern_unmatched", unknown)] if unknown else [])
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(11)
 @pytest.mark.parametrize(
     ("entries", "behind"),
     [

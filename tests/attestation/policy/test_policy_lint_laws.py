@@ -19,7 +19,7 @@ from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.writing.identifiers import pattern_matches
 from policy_worlds import BASE, FORBIDS, PERMITS, any_request, numbered
 
-pytestmark = pytest.mark.slow_file
+pytestmark = pytest.mark.slow
 
 MEMBERS = ("clinic.example", "other.example", "third.example")
 CLASSES = ("health", "health/steward", "health/dpo", "research", "region-eu/care")
@@ -307,7 +307,6 @@ def test_every_literal_and_attribute_has_its_place() -> None:
                     assert places.of(part).text.strip('"') == part["."]["attr"]
 
 
-@pytest.mark.quick
 @given(st.text("ab*", max_size=8), st.text("ab*", max_size=8), st.text("ab", max_size=6))
 def test_patterns_that_one_text_matches_meet(one: str, other: str, text: str) -> None:
     literal = tuple(text)

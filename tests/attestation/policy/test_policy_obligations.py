@@ -35,7 +35,7 @@ def found(text: str, known: PolicyNames) -> dict[str, str]:
     return {problem.code: problem.message for problem in lint(BASE + text, known)}
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("column", "declared", "counts"),
     [

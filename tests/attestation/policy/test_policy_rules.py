@@ -138,6 +138,7 @@ def test_terms(text: str, terms: object) -> None:
     assert parse_terms(text) == terms
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     "text",
     [

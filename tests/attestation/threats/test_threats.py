@@ -92,6 +92,7 @@ def test_requester_that_holds_all_votes_and_tries_every_subset() -> None:
     assert seen == {PermittedByQuorum, Undecided}
 
 
+@pytest.mark.slow
 def test_mixed_asks() -> None:
     """Votes of two asks of one intent never make one certificate."""
     world = World()
@@ -141,6 +142,7 @@ def test_expired_votes() -> None:
     assert "credential_expired" in causes(late)
 
 
+@pytest.mark.slow
 def test_evidence_spliced_from_another_intent() -> None:
     world = World()
     north = world[NORTH]
@@ -219,6 +221,7 @@ def test_adverse_record_known_to_one_voter_only() -> None:
     assert world.decide(north.intent("plain/c", who="automation/old")).standing == "refused"
 
 
+@pytest.mark.slow
 def test_agent_that_is_suspended() -> None:
     """From when a voter holds it, to before its end, and only by who may revoke."""
     world = World()
@@ -238,6 +241,7 @@ def test_agent_that_is_suspended() -> None:
     assert all(vote.body.adverse == () for vote in ended.votes.values())
 
 
+@pytest.mark.slow
 def test_adverse_record_by_someone_not_entitled() -> None:
     """One liar's invented failure, or a revocation by another organization, blocks nobody."""
     world = World()
@@ -297,6 +301,7 @@ def test_duplicate_key_counted_twice() -> None:
     assert problem.cause.code == "vote_twice"
 
 
+@pytest.mark.slow
 def test_ownership_laundered_through_one_hop() -> None:
     """What is pooled from a clinic's rows stays under the clinic's say, until the clinic releases it."""
     world = World()
@@ -427,6 +432,7 @@ def test_agent_without_its_own_signature() -> None:
     assert "ticket_bound" in causes(spliced)
 
 
+@pytest.mark.mostly_slow(7)
 @pytest.mark.parametrize(
     ("changes", "bound"),
     [

@@ -26,6 +26,7 @@ def codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
+@pytest.mark.slow
 def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
     """Relying on junk that one revokes oneself does not crowd out an owner's failed check."""
     world = World()
@@ -42,6 +43,7 @@ def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
     assert {"adverse_many", "observation_failed"} & codes(tracked)
 
 
+@pytest.mark.slow
 def test_standing_consent_that_was_withdrawn() -> None:
     """The requester goes on naming the older policy; whoever holds the newer one defers for the owner's vote."""
     world = World()
@@ -106,6 +108,7 @@ def test_two_promoted_actuations_of_one_slot() -> None:
     assert "input_struck" in codes(both)
 
 
+@pytest.mark.slow
 def test_misbehaviour_record_that_proves_nothing_blocks_nobody() -> None:
     world = World()
     institute = world[INSTITUTE]
@@ -288,6 +291,7 @@ def test_older_consent_named_although_a_newer_one_is_held() -> None:
     assert all(new.id in v.body.adverse for m, v in tracked.votes.items() if m != INSTITUTE)
 
 
+@pytest.mark.slow
 def test_vote_that_its_voter_takes_back_annuls_no_lineage() -> None:
     world = World()
     institute, north = world[INSTITUTE], world[NORTH]

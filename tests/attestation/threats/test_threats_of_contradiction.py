@@ -83,6 +83,7 @@ def test_proof_of_two_actuations_reaches_who_holds_one_only() -> None:
     assert ("input_struck", "slot_twice") in {(c.code, c.parameters.get("reason")) for c in refused.causes}
 
 
+@pytest.mark.slow
 def test_several_proofs_of_one_thing_are_named_once() -> None:
     world = World()
     one, two = made_twice(world)

@@ -216,7 +216,6 @@ def test_members_that_sign_an_epoch_for_weeks_lose_no_work(late: int, standing: 
     assert world.decide(intent, now=now).standing == standing
 
 
-@pytest.mark.slow
 def test_what_was_made_from_superseded_data_is_made_again_after_it() -> None:
     world = World(edition=Edition.FIRST)
     institute, t = world[INSTITUTE], START + LEASE_S + 1

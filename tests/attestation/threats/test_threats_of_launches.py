@@ -17,6 +17,8 @@ from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, World
 
+pytestmark = pytest.mark.slow_file
+
 WHO = "operator/a"
 
 
@@ -45,6 +47,7 @@ def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:
         assert world.decide(intent, (ticket,)).standing == "permitted"
 
 
+@pytest.mark.quick
 def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> None:
     world, north = with_operator()
     ticket = one_use(north)
@@ -62,6 +65,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
     assert first.id in {record.id for record in bundle.records}
 
 
+@pytest.mark.quick
 def test_who_never_saw_the_first_run_is_too_few_for_a_second() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
     world, north = with_operator()
@@ -101,7 +105,6 @@ def test_a_ticket_that_names_its_run_is_measured_by_that_alone() -> None:
     assert causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 
 
-@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(order=st.permutations(range(6)), forgotten=st.booleans())
 def test_whatever_came_first_every_later_run_is_known_to_be_another(

@@ -249,7 +249,7 @@ def _released_twice(liar: Organization, _made: bytes) -> list[SignedRecord]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     "says", [_withdrawn_often, _revoked, _suspended, _released_and_revoked, _released_twice]
 )

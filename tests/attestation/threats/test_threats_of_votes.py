@@ -84,6 +84,7 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("expires", "code"),
     [(START, "vote_wrong"), (START + 1, None), (START + LEASE_S, None), (START + LEASE_S + 1, "vote_wrong")],
@@ -102,6 +103,7 @@ def test_the_end_of_a_vote_lies_within_the_lease(expires: int, code: str | None)
     assert (problem.cause.code if problem else None) == code
 
 
+@pytest.mark.mostly_slow(9)
 @pytest.mark.parametrize(
     "lie",
     [

@@ -182,7 +182,7 @@ def test_report_of_an_agent_whose_delegator_was_revoked() -> None:
     assert read.standing() == "permitted"
 
 
-@pytest.mark.mostly_slow(6)
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["owner", "itself"])
 @pytest.mark.parametrize("sort", ["owner", "node", "agent"])
 def test_report_that_was_taken_back_bars_nothing(sort: str, by: str) -> None:
@@ -237,6 +237,7 @@ def test_flood_of_reports_by_who_is_entitled_to_nothing(monkeypatch: pytest.Monk
     assert read.standing() == "refused"
 
 
+@pytest.mark.slow
 def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives() -> None:
     read = Read()
     flood = [failed(read.north.node, read.made.id, number=n + 1) for n in range(ADVERSE_PER_SUBJECT_MAX + 40)]

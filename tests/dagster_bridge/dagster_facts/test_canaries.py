@@ -97,6 +97,7 @@ def test_the_current_step_is_known_inside_of_every_kind_of_step_and_nowhere_else
     assert current_step() is None
 
 
+@pytest.mark.slow
 def test_a_step_knows_its_assets_its_attempt_and_its_graph() -> None:
     found: list[object] = []
 
@@ -143,6 +144,7 @@ def test_targets_of_schedules_and_sensors_can_be_read() -> None:
     assert list(schedule.target.assets_defs) == []
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_a_source_assets_observation_is_looked_up_when_it_becomes_an_op() -> None:
     @dg.observable_source_asset
@@ -202,6 +204,7 @@ def dg_type_of(annotation: Any) -> dg.DagsterType:
     return resolve_dagster_type(annotation)
 
 
+@pytest.mark.slow
 def test_a_run_knows_the_code_location_that_it_was_started_from() -> None:
     from dagster._core import remote_origin
 
@@ -266,6 +269,7 @@ def test_each_run_that_may_still_write_is_open() -> None:
     assert set(instance.OPEN) == {*NOT_FINISHED_STATUSES} - {*instance._OUTSIDE}
 
 
+@pytest.mark.slow
 def test_every_context_reports_events_through_one_method(monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[object] = []
     monkeypatch.setattr(dg.OpExecutionContext, "log_event", lambda _, event: reported.append(event))

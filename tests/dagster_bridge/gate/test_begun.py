@@ -19,6 +19,8 @@ from comity.steps.course import course
 from dagster_runs import failure, materialize, materialized
 from fake_node import Decide, FakeNode, Refusal, execute, refused, restricted
 
+pytestmark = pytest.mark.slow_file
+
 TABLE = pd.DataFrame({"time": [1]})
 
 
@@ -50,7 +52,6 @@ def denied(code: str) -> Any:
     return answer
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "code", ["adverse_held", "permit_of_another_run", "slot_taken", "permit_used", "not_permitted"]
 )
@@ -62,6 +63,7 @@ def test_a_function_whose_start_is_denied_does_not_run(node: FakeNode, work: Wor
     assert (work.ran, node.actuations) == (0, [])
 
 
+@pytest.mark.quick
 def test_who_is_refused_after_a_permit_reads_why(node: FakeNode, work: Work) -> None:
     node.decisions = {"released": [execute, refused]}
     node.starts = [denied("not_permitted")]
@@ -71,6 +73,7 @@ def test_who_is_refused_after_a_permit_reads_why(node: FakeNode, work: Work) -> 
     assert work.ran == 0
 
 
+@pytest.mark.quick
 def test_a_permit_that_expired_is_asked_for_again_before_the_function(node: FakeNode, work: Work) -> None:
     node.decisions = {"released": [execute, restricted(["time"])]}
     node.starts = [denied("permit_expired")]
@@ -79,7 +82,6 @@ def test_a_permit_that_expired_is_asked_for_again_before_the_function(node: Fake
     assert work.ran == 0
 
 
-@pytest.mark.slow
 def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
     node: FakeNode, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,7 +96,7 @@ def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
     assert (len(node.steps), len(node.starts)) == (1, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 @pytest.mark.parametrize("governed", [["clinic-north.example/patients"], []])
 def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_newer_version(
     node: FakeNode, work: Work, governed: list[str]
@@ -118,7 +120,6 @@ def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_n
         assert "differs; run the step again" in failure(result, "released")[0]
 
 
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("again", "starts"), [("ab" * 32, ["01", "02"]), ("cd" * 32, ["02", "03"])])
 def test_outputs_that_are_begun_when_a_permit_lapses_stay_begun_under_the_same_intent(
     node: FakeNode, work: Work, again: str, starts: list[str]
@@ -145,7 +146,6 @@ def test_outputs_that_are_begun_when_a_permit_lapses_stay_begun_under_the_same_i
     assert [made[name]["comity/permit"][:2] for name in ("left", "right")] == expected
 
 
-@pytest.mark.slow
 def test_what_a_function_leaves_out_was_begun_and_nothing_more(node: FakeNode, work: Work) -> None:
     @dg.multi_asset(outs={name: dg.AssetOut(is_required=False) for name in ("left", "right")})
     def either() -> Iterator[dg.Output[pd.DataFrame]]:
@@ -157,7 +157,6 @@ def test_what_a_function_leaves_out_was_begun_and_nothing_more(node: FakeNode, w
     assert [each.asset for each in node.actuations] == ["clinic-north.example/right"]
 
 
-@pytest.mark.slow
 def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNode, work: Work) -> None:
     @dg.multi_asset(outs={name: dg.AssetOut(is_required=False) for name in ("left", "right")})
     def either() -> Iterator[dg.Output[pd.DataFrame]]:
@@ -178,6 +177,7 @@ def test_what_a_permit_leaves_out_is_not_begun_and_may_be_left_out(node: FakeNod
     assert {each.asset for each in node.said("/v1/starts", StartForm)} == {"clinic-north.example/left"}
 
 
+@pytest.mark.quick
 def test_a_step_of_which_nothing_is_permitted_does_not_run(node: FakeNode, work: Work) -> None:
     def nothing(form: StepForm) -> StepAnswer:
         other = PermittedOutput("clinic-north.example/other", "", "execute", [], all_columns=True)
@@ -200,7 +200,6 @@ def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> N
     assert (work.ran, node.said("/v1/starts", StartForm)) == (0, [])
 
 
-@pytest.mark.slow
 def test_a_function_that_writes_by_itself_is_begun_once(node: FakeNode, work: Work) -> None:
     """As one does that has an external process do the work and returns what that reports."""
 

@@ -95,8 +95,6 @@ def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
 CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("folder", ["listed", pytest.param("out", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("columns", "more", "column"),

@@ -115,8 +115,6 @@ class Own(dg.ConfigurableResource):
             yield connection
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("way", ["nested", "at launch", "given itself"])
 def test_a_resource_that_no_step_asks_for_gives_the_connection(project, monkeypatch, way):
     monkeypatch.setenv("WAREHOUSE_FILE", project.file)
@@ -342,8 +340,6 @@ def test_frames_under_a_pattern_work_as_without_it(project):
     assert project.succeeds(*assets)["own/next"]["comity/inputs_not_bound"] == ["own/pseudonyms"]
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("manager", [dg.FilesystemIOManager, GovernedFilesIOManager])
 def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tmp_path, manager):
     def both() -> pd.DataFrame:
@@ -355,7 +351,6 @@ def test_a_frame_gets_no_record_if_its_function_also_writes_too_much(project, tm
     assert code_of(project.run(asset("out/both", both)), "out__both") == "staged_column_not_permitted"
 
 
-@pytest.mark.quick
 def test_only_a_frame_in_a_store_of_comity_is_reversible(project, tmp_path):
     def table() -> pd.DataFrame:
         return frame()
@@ -381,6 +376,7 @@ def test_an_io_manager_of_a_database_loads_a_verified_table(project, is_declared
     assert code_of(project.run(*assets, **options), "own__read") == "content_changed"
 
 
+@pytest.mark.quick
 def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
     class Other(dg.IOManager):
         def handle_output(self, context, obj):
@@ -398,7 +394,6 @@ def test_another_io_manager_loads_it_unverified_unless_it_is_declared(project):
     assert code_of(result, "own__read") == "input_not_bound"
 
 
-@pytest.mark.quick
 def test_an_old_file_does_not_pass_for_the_verified_table(project, tmp_path):
     project.resources["io_manager"] = dg.FilesystemIOManager(base_dir=str(tmp_path))
     project.succeeds(asset("out/export", frame), reader())

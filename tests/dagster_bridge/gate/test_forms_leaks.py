@@ -203,7 +203,6 @@ def test_a_data_version_stays(node: FakeNode, tmp_path: Path) -> None:
     assert (event.materialization.tags or {})["dagster/data_version"] == "seven"
 
 
-@pytest.mark.quick
 def test_a_neighbour_in_another_store_keeps_what_the_bridge_says_of_it(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -261,8 +260,6 @@ def odd(kind: str) -> pd.DataFrame:
     return people().assign(time=pd.Series([{SECRET: 1}, [SECRET], SECRET], dtype=object))
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("kind", ["mixed", "permitted", "shapes"])
 def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path: Path, kind: str) -> None:
     @dg.asset
@@ -304,8 +301,6 @@ NESTED = {
 }
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("kind", NESTED)
 def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     node: FakeNode, tmp_path: Path, kind: str

@@ -108,8 +108,6 @@ def loaded_by_a_graph(made: dg.AssetsDefinition) -> list[Runnable]:
     return [dg.graph_asset(reader)]
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     "form", [loaded_by_an_asset, loaded_by_an_input_manager, loaded_by_a_check, loaded_by_a_graph]
 )
@@ -147,7 +145,6 @@ def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loa
     assert loads.names == []
 
 
-@pytest.mark.quick
 def test_an_ungoverned_step_is_loaded_by_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
     made = released()
     resources = {"io_manager": loads.manager(), "files": loads.manager()}

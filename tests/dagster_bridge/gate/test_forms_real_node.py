@@ -17,6 +17,8 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from dagster_runs import failure, materialized, run_beside, stripped
 from world import COLUMNS, NEEDED
 
+pytestmark = pytest.mark.slow
+
 
 def lung() -> pd.DataFrame:
     """Two institutions of five patients each, and one of a single patient."""
@@ -54,7 +56,6 @@ def pipeline(ran: list[str]) -> list[Any]:
     return [patients, released, plausible, several, card, x]
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 async def test_a_pipeline_is_decided_restricted_verified_and_refused(place: Path) -> None:
     base, ran = place / "own", list[str]()

@@ -22,7 +22,7 @@ from dagster_runs import failure, materialized, run_beside, stripped
 from fake_node import FakeNode
 from world import COLUMNS, NORTH
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
 
 
 def lung() -> pd.DataFrame:
@@ -69,7 +69,6 @@ def made_in(result: dg.ExecuteInProcessResult) -> dict[str, str]:
     return {name: said.get("comity/outcome", "") for name, said in materialized(result).items()}
 
 
-@pytest.mark.slow
 async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_observation_ends(
     place: Path,
 ) -> None:
@@ -146,7 +145,6 @@ def test_a_step_that_no_intent_could_hold_runs_where_no_policy_is_enforced(home:
     assert "comity" not in str(stripped(result))
 
 
-@pytest.mark.slow
 def test_while_the_node_is_down_what_is_under_observation_runs_as_before(home: Path) -> None:
     node = FakeNode(home)
     node.observes("*/**")

@@ -22,6 +22,8 @@ from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure, materialized
 from fake_node import FakeNode, Refusal, deferred, execute, fake_home, intent_of, refused, restricted
 
+pytestmark = pytest.mark.slow_file
+
 # What these tests make are numbers, which no IO manager binds to lineage.
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
 
@@ -34,6 +36,7 @@ def asset(name: str = "released") -> dg.AssetsDefinition:
     return made
 
 
+@pytest.mark.quick
 def test_a_reason_without_a_sentence_names_its_rule() -> None:
     answer = StepAnswer(intent="", outcome="refuse", causes=[TermForm("marketing", rule="no-ads")])
     assert "is refused: the rule no-ads says marketing" in str(not_permitted("released", answer, 0, ""))
@@ -60,6 +63,7 @@ def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode
     assert len(node.steps) == 1
 
 
+@pytest.mark.quick
 def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     node.otherwise = deferred
     result = materialize(node, asset())
@@ -72,7 +76,6 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     assert not any(event.is_step_up_for_retry for event in result.all_events)
 
 
-@pytest.mark.slow
 def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
     node.decisions = {"released": [deferred, deferred, execute]}
     result = materialize(node, asset(), wait_max_s=30.0)
@@ -83,6 +86,7 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
     assert len(node.steps) == 1
 
 
+@pytest.mark.quick
 def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
     needs = [TermForm("tier", {"at_least": 1}, message="an execution context of tier 1 or above")]
     node.otherwise = lambda form: replace(deferred(form), needs=needs)
@@ -107,6 +111,7 @@ class Clock:
         return self.now_s
 
 
+@pytest.mark.quick
 def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> None:
     def held(form: StepForm) -> StepAnswer:
         return StepAnswer(intent=intent_of(form), outcome="held")
@@ -124,6 +129,7 @@ def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> N
     assert len(clock.pauses) < 10
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("wait_max_s", [-1.0, 3_601.0, float("nan")])
 def test_a_step_waits_an_hour_at_most(node: FakeNode, wait_max_s: float) -> None:
     with pytest.raises(ConfigError, match="wait_max_s"):
@@ -142,6 +148,7 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 3
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("status", "code", "expected"),
@@ -169,6 +176,7 @@ def test_a_home_without_a_token_says_which_file_is_missing(home: Path) -> None:
     assert f"the token {home}/tokens/bridge cannot be read" in text
 
 
+@pytest.mark.quick
 def test_no_home_at_all_says_what_to_set() -> None:
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0)
@@ -176,7 +184,6 @@ def test_no_home_at_all_says_what_to_set() -> None:
     assert "set COMITY_HOME" in failure(result, "released")[0]
 
 
-@pytest.mark.slow
 def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     made = asset()
@@ -185,7 +192,6 @@ def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pyt
     assert dg.materialize([made]).success
 
 
-@pytest.mark.slow
 def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     def expired(form: StartForm) -> StartAnswer:
         raise Refusal(409, "permit_expired", "the permit expired at 12:00")
@@ -200,7 +206,6 @@ def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
-@pytest.mark.slow
 def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> None:
     def expired(form: StartForm) -> StartAnswer:
         raise Refusal(409, "permit_expired")
@@ -254,6 +259,7 @@ def test_an_output_that_the_permit_does_not_list_is_refused(node: FakeNode) -> N
     assert metadata["comity/causes"][0]["code"] == "output_not_listed"
 
 
+@pytest.mark.quick
 def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(node: FakeNode) -> None:
     ran: list[str] = []
 
@@ -269,6 +275,7 @@ def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(
     assert ran == []
 
 
+@pytest.mark.quick
 def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path: Path) -> None:
     made, ticket = asset(), tmp_path / "ticket"
     defs = dg.Definitions(assets=[made])
@@ -282,7 +289,6 @@ def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path:
     assert len(node.steps) == 1
 
 
-@pytest.mark.slow
 def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None:
     attempts: list[int] = []
 
@@ -299,13 +305,13 @@ def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None
     assert node.steps[0] == node.steps[1]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("option", ["unbound_reads", "unbound_writes"])
 def test_a_word_that_is_no_permission_is_none(node: FakeNode, option: str) -> None:
     with pytest.raises(ConfigError, match=f"{option} is 'alow'"):
         govern(dg.Definitions(assets=[asset()]), home=node.home, **{option: "alow"})
 
 
-@pytest.mark.slow
 def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path: Path) -> None:
     retries = {"run_retries": {"enabled": True, "max_retries": 3}}
     (tmp_path / "dagster.yaml").write_text(json.dumps(retries))
@@ -331,7 +337,6 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
         (refused, 1, "refuse"),
     ],
 )
-@pytest.mark.mostly_slow(3)
 def test_the_tag_of_the_run_follows_its_steps(
     node: FakeNode, decide: Callable[[StepForm], StepAnswer], value: int, outcome: str
 ) -> None:

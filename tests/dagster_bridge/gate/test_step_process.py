@@ -14,6 +14,8 @@ from api_calls import solo
 from comity.node.client import NodeClient
 from dagster_runs import NO_COMPUTE_LOGS
 
+pytestmark = pytest.mark.slow
+
 MODULES_MAX = 161
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
 NOT_NEEDED = (
@@ -71,7 +73,6 @@ defs = govern(dg.Definitions([table, rows]), purpose="survival_study")
 """
 
 
-@pytest.mark.slow
 async def test_the_process_of_a_step_loads_little(place: Path) -> None:
     project = place / "project"
     project.mkdir()

@@ -33,6 +33,7 @@ def ran() -> Ran:
     return Ran()
 
 
+@pytest.mark.slow
 def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: Ran) -> None:
     @dg.asset
     def patients() -> int:

@@ -221,6 +221,7 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
         assert "still has values in the column 'name'" in failure(result, name)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flagged", [FLAGGED, TermForm("without_flagged", {"columns": "out"})])
 def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
     node: FakeNode, tmp_path: Path, flagged: TermForm
@@ -251,7 +252,6 @@ def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tm
     assert [(each.obligation, each.rows) for each in node.actuations[0].withheld] == [("without_flagged", 1)]
 
 
-@pytest.mark.slow
 async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(place: Path) -> None:
     def test(home: Path) -> None:
         def run(name: str, table: pd.DataFrame, **metadata: str) -> dg.ExecuteInProcessResult:

@@ -99,6 +99,7 @@ def test_no_error_of_a_library_is_chained_or_quoted(act: str) -> None:
 # Reads of steps that make nothing
 
 
+@pytest.mark.slow
 def test_a_check_that_reads_a_governed_asset_by_itself_is_refused_if_definitions_say_so(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -130,6 +131,7 @@ def test_a_check_that_reads_a_governed_asset_by_itself_is_refused_if_definitions
 FORGED = {"comity/outcome": "execute", "comity/permit": "ff" * 32}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decide", [execute, restricted(["time"])])
 def test_a_materialization_that_is_reported_through_the_context_is_refused(
     node: FakeNode, tmp_path: Path, decide: Any
@@ -192,6 +194,7 @@ def test_an_ungoverned_step_cannot_report_a_governed_asset(node: FakeNode, way: 
             assert materialized(result) == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decide", [execute, lambda form: StepAnswer(intent="", outcome="ungoverned")])
 def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide: Any) -> None:
     @dg.asset
@@ -206,6 +209,7 @@ def test_a_result_cannot_claim_a_decision(node: FakeNode, tmp_path: Path, decide
 # Two assets and one file
 
 
+@pytest.mark.slow
 def test_a_partition_is_not_read_as_another_asset(node: FakeNode, tmp_path: Path) -> None:
     got: list[object] = []
 
@@ -317,7 +321,7 @@ def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
         assert (own / name).read_bytes() == (shared / name).read_bytes()
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", [0, 1])
 def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, moved: int) -> None:
     node.otherwise = execute
@@ -332,6 +336,7 @@ def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, m
     assert list((own / ".next").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_left_over_bytes_are_taken_away_after_a_day(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = execute
     folder = tmp_path / "own" / ".next"

@@ -51,6 +51,7 @@ async def typed(home: Path, *words: str) -> str:
     return (await trio.to_thread.run_sync(lambda: comity(*words, "--home", home))).output
 
 
+@pytest.mark.slow
 async def test_a_class_ends_only_where_comity_sees_the_columns(place: Path) -> None:
     ran: list[str] = []
 

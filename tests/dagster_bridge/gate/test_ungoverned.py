@@ -114,11 +114,9 @@ def _chain() -> list[dg.AssetsDefinition]:
     return [released, cleaned, report, menu]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "pattern", ["clinic-north.example/released", "*/released", "clinic-north.example/rel*"]
 )
-@pytest.mark.mostly_slow(3)
 def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) -> None:
     node = FakeNode(home)
     node.governs(pattern)

@@ -149,7 +149,6 @@ def test_a_sample_of_what_the_work_wrote_by_itself(node: FakeNode, own: Own) -> 
     assert len(pd.read_parquet(own.file(way="sampled"))) == SAMPLE_ROWS_MAX
 
 
-@pytest.mark.quick
 def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     """Groups that the whole table fills, and a sample of it does not."""
     small = TermForm("min_group_rows", {"column": "n", "rows": 2})
@@ -183,6 +182,7 @@ def test_the_next_step_of_the_way_reads_what_the_step_before_made(
     assert not own.file("counted").exists()
 
 
+@pytest.mark.quick
 def test_what_is_read_apart_is_not_published(
     node: FakeNode, own: Own, released: dg.AssetsDefinition, monkeypatch: pytest.MonkeyPatch
 ) -> None:

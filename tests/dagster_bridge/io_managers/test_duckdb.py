@@ -280,7 +280,6 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
         storage.current(RELEASED)
 
 
-@pytest.mark.quick
 def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: Path) -> None:
     with duckdb.connect(str(own.scratch)) as connection:
         connection.execute("CREATE VIEW t AS SELECT CAST(x AS INTEGER) AS n FROM (VALUES ('secret-7')) v(x)")

@@ -76,6 +76,7 @@ def places(tmp_path: Path) -> Places:
     return Places(tmp_path)
 
 
+@pytest.mark.quick
 def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNode, places: Places) -> None:
     node.otherwise = execute
     # As programs leave it that write a table in parts.
@@ -250,6 +251,7 @@ def test_what_is_parsed_is_what_was_hashed_also_if_the_file_is_exchanged_meanwhi
     assert len(seen[0]) == 6
 
 
+@pytest.mark.quick
 def test_partners_get_no_version_with_what_vouches_for_the_next(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -468,7 +470,6 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
         defs.load_asset_value("released")
 
 
-@pytest.mark.quick
 def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     node: FakeNode, places: Places
 ) -> None:
@@ -501,7 +502,6 @@ def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, p
     assert node.reads == []
 
 
-@pytest.mark.quick
 def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Places) -> None:
     node.otherwise = execute
     assert materialize(node, released(), resources=places.resources(publish=["released"])).success

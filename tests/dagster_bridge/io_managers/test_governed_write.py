@@ -146,7 +146,6 @@ def test_bytes_that_are_no_table_are_discarded(node: FakeNode, own: Own) -> None
     assert not own.file.exists()
 
 
-@pytest.mark.quick
 def test_staged_bytes_that_somebody_changed_are_discarded(
     node: FakeNode, own: Own, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,7 +162,6 @@ def test_staged_bytes_that_somebody_changed_are_discarded(
     assert (len(node.discards), own.file.exists(), own.staged()) == (1, False, [])
 
 
-@pytest.mark.quick
 def test_code_that_changed_since_the_step_asked_makes_nothing(
     node: FakeNode, own: Own, tmp_path: Path
 ) -> None:

@@ -7,14 +7,11 @@ from pathlib import Path
 
 import dagster as dg
 import pandas as pd
-import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.client.forms import StepAnswer, StepForm
 from dagster_runs import materialize
 from fake_node import FakeNode, execute
-
-pytestmark = pytest.mark.slow
 
 
 def test_a_column_that_nobody_has_listed_is_named_in_the_runs_log(node: FakeNode, tmp_path: Path) -> None:

@@ -215,6 +215,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
     assert kept.there() == 1
 
 
+@pytest.mark.slow
 def test_another_coalition_counts_from_one(kept: Kept) -> None:
     """A store outlives the throw-away coalition that it was tried in."""
     kept.make(7)

@@ -63,6 +63,7 @@ def test_a_path_is_text_as_well(node: FakeNode, tmp_path: Path) -> None:
 # Parquet
 
 
+@pytest.mark.slow
 def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -84,7 +85,6 @@ def test_what_lies_beside_the_cells_of_a_restricted_parquet_file_is_not_kept(
     assert list(pd.read_parquet(file)["site"].cat.categories) == ["a"]
 
 
-@pytest.mark.slow
 def test_row_numbers_that_pandas_writes_are_no_column_beyond_the_permit(
     node: FakeNode, tmp_path: Path
 ) -> None:
@@ -145,6 +145,7 @@ def test_a_csv_file_as_people_save_it_is_one_table_for_every_reader(node: FakeNo
     assert (tmp_path / "own/released.csv").read_text() == "time,site\n1.5,a\n"
 
 
+@pytest.mark.slow
 def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, tmp_path: Path) -> None:
     """R's `write.table` writes the names of rows so."""
     node.otherwise = restricted(["time"])

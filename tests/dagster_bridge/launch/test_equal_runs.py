@@ -21,7 +21,10 @@ from houses import DEADLINE_S, RunningHouse
 from page_visits import issue
 from waiting import Wait
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 DEFINITIONS = """
 import dagster as dg
@@ -89,7 +92,6 @@ async def among_runs(place: Path, visit: Callable[[Approved], None], assets: str
         await trio.to_thread.run_sync(visited)
 
 
-@pytest.mark.slow
 async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approval_of_its_own(
     place: Path,
 ) -> None:
@@ -115,7 +117,6 @@ async def test_a_run_that_is_launched_beside_an_approved_one_waits_for_an_approv
     await among_runs(place, visit)
 
 
-@pytest.mark.slow
 async def test_what_was_approved_for_a_run_that_came_to_nothing_is_the_next_ones(place: Path) -> None:
     def visit(desk: Approved) -> None:
         first = desk.made.submit("pooled")
@@ -128,7 +129,6 @@ async def test_what_was_approved_for_a_run_that_came_to_nothing_is_the_next_ones
     await among_runs(place, visit)
 
 
-@pytest.mark.slow
 async def test_assets_that_are_made_only_together_wait_for_what_one_of_them_needs(place: Path) -> None:
     def visit(desk: Approved) -> None:
         run = desk.made.submit("pooled", "plain/a")

@@ -138,7 +138,6 @@ def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeN
         }
 
 
-@pytest.mark.quick
 def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         cancelled, old, forced = (made.submit("a") for _ in range(3))
@@ -155,7 +154,6 @@ def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: Fake
         assert node.ended == [cancelled, forced, old]
 
 
-@pytest.mark.quick
 def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -171,7 +169,6 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
         assert (made.status(run), node.ended) == ("CANCELED", [run])
 
 
-@pytest.mark.quick
 def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -186,6 +183,7 @@ def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again
         assert metadata["comity/votes"]
 
 
+@pytest.mark.quick
 def test_a_held_run_says_who_declined_why_and_what_to_do(tmp_path: Path, node: FakeNode) -> None:
     said = "declined by spiffe://clinic-south.example/operator/1, dpo of clinic-south.example: too early"
 
@@ -271,6 +269,7 @@ def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, n
         assert made.status(run) == "FAILURE"
 
 
+@pytest.mark.quick
 def test_the_process_of_a_run_looks_at_no_other(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node) as made:
         run = made.submit("a", tags={"comity/hold": "held"})
@@ -302,6 +301,7 @@ def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Pat
         assert not any(unit.together for launched in node.launches for unit in launched.steps)
 
 
+@pytest.mark.quick
 def test_who_makes_assets_only_together_is_told_what_to_do(tmp_path: Path, node: FakeNode) -> None:
     def left_alone(form: StepForm) -> StepAnswer:
         said = execute(form)

@@ -10,6 +10,8 @@ import pytest
 
 from fake_node import FakeNode, execute, refused, restricted
 
+pytestmark = pytest.mark.slow
+
 DEFINITIONS = """
 import os
 import dagster as dg
@@ -46,7 +48,6 @@ defs = govern(
 """
 
 
-@pytest.mark.slow
 def test_a_job_of_several_processes_is_gated_and_bound(node: FakeNode, tmp_path: Path) -> None:
     node.decisions = {"released": restricted(["time"]), "pooled": execute, "refused_one": refused}
     file = tmp_path / "definitions.py"

@@ -26,7 +26,6 @@ GOVERN
 """
 
 
-@pytest.mark.slow
 def test_a_run_under_observation_asks_nobody(tmp_path: Path, node: FakeNode) -> None:
     """Neither does one that reads an enforced asset. The two others differ in what is enforced."""
     node.otherwise = execute

@@ -33,6 +33,7 @@ def node() -> Iterator[FakeNode]:
 # What goes on
 
 
+@pytest.mark.quick
 def test_a_permitted_run_is_handed_over_and_says_so(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node) as made:
         run = made.submit("a")
@@ -45,7 +46,6 @@ def test_a_permitted_run_is_handed_over_and_says_so(tmp_path: Path, node: FakeNo
         assert metadata["comity/outcome"] == "execute"
 
 
-@pytest.mark.quick
 def test_the_table_of_a_run_says_which_ways_were_looked_at(tmp_path: Path, node: FakeNode) -> None:
     ways = [
         WayTried("dry_run", "refuse", causes=[TermForm("no_trials", message="trials are not wanted")]),
@@ -130,6 +130,8 @@ def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode
         assert list(made.launched) == [other]
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("limits", [[{"key": "team", "value": "x", "limit": 1}], None])
 def test_limits_of_the_instance_do_not_release_what_is_held(
     tmp_path: Path, node: FakeNode, limits: list[dict[str, Any]] | None
@@ -204,7 +206,6 @@ def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) 
         assert list(made.launched) == []
 
 
-@pytest.mark.quick
 def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
     with fake_home() as home:
         node = FakeNode(home, {}, execute)
@@ -237,6 +238,7 @@ def test_needs_that_change_are_told_while_a_run_waits(tmp_path: Path, node: Fake
         assert made.tags(run)["needs"] == "tier 1"
 
 
+@pytest.mark.quick
 def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -327,6 +329,7 @@ def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, nod
         assert (list(made.launched), node.launches) == ([run], [])
 
 
+@pytest.mark.quick
 def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -342,6 +345,7 @@ def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
         assert (made.status(run), list(made.launched)) == ("CANCELED", [])
 
 
+@pytest.mark.quick
 def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -361,7 +365,6 @@ def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
         assert list(made.launched) == [run]
 
 
-@pytest.mark.quick
 def test_what_is_too_large_for_one_intent_ends_with_a_reason(
     tmp_path: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -386,6 +389,7 @@ def test_a_partition_that_there_is_not_is_no_reason_to_wait(tmp_path: Path, node
         assert node.launches == []
 
 
+@pytest.mark.quick
 def test_an_answer_that_is_no_decision_holds_the_run(tmp_path: Path, node: FakeNode) -> None:
     """It is not for each step, or a proxy has found no node."""
     with launching(tmp_path, node) as made:
@@ -429,6 +433,7 @@ def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNo
         assert made.status(run) == "FAILURE"
 
 
+@pytest.mark.quick
 def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
     node.decisions["a"] = refused
@@ -494,7 +499,6 @@ def test_what_is_foreseen_to_be_refused_is_not_begun(tmp_path: Path, node: FakeN
         ]
 
 
-@pytest.mark.quick
 def test_a_deferral_that_is_foreseen_keeps_nothing_back(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["b"] = deferred
     with launching(tmp_path, node) as made:
@@ -564,7 +568,6 @@ def test_assets_that_are_made_together_are_made_together_or_not(tmp_path: Path, 
         assert {key.to_user_string() for key in selection} == {"one"}
 
 
-@pytest.mark.quick
 def test_a_narrowed_run_may_be_narrowed_again(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = refused
     with launching(tmp_path, node) as made:
@@ -591,7 +594,6 @@ def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node:
         assert message == "Comity: held; it needs: an approval by health/dpo"
 
 
-@pytest.mark.quick
 def test_ungoverned_units_of_a_governed_run_go_along(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["free"] = ungoverned
     node.decisions["a"] = refused

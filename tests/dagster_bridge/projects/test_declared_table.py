@@ -146,6 +146,7 @@ def test_steps_and_agents_read_what_was_recorded(project):
     sql("update s.events__tags set tag = 'x'")
 
 
+@pytest.mark.slow
 def test_a_trial_leaves_the_table_of_production_alone(project, tmp_path):
     node, file, _ = project
     sql("drop table if exists s.export")

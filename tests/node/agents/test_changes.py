@@ -28,7 +28,7 @@ from comity.steps.agent_queries.projects import Project
 from houses import environment
 from studies import Member, eventually, policy, studies
 
-pytestmark = pytest.mark.xdist_group("agent-changes")
+pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-changes")]
 
 POLICY = policy({"*/stays": "care", "*/fees": "money", "*/joined": "keyed", "*/**": "internal"})
 VALUES = """
@@ -82,7 +82,6 @@ def clinic() -> Iterator[Clinic]:
         yield made
 
 
-@pytest.mark.slow
 def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     assert clinic.agent.rows("FROM stays ORDER BY 1") == [("p1",), ("p3",)]
@@ -95,7 +94,6 @@ def test_a_withdrawal_reaches_a_working_agent(clinic: Clinic) -> None:
     assert len(clinic.member.records("own", "intent")) == intents
 
 
-@pytest.mark.slow
 def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     cancel, intents = Cancel(), len(clinic.member.records("own", "intent"))
@@ -109,7 +107,6 @@ def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) 
     assert is_late or cells(asking.result()["rows"]) == [("p1",)]
 
 
-@pytest.mark.slow
 def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     request, intent = clinic.deferred("query")
@@ -121,6 +118,7 @@ def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clini
     assert cells(clinic.agent.call("wait", request=request)["rows"]) == [("p1",)]
 
 
+@pytest.mark.quick
 def test_a_new_key_gives_new_pseudonyms(clinic: Clinic) -> None:
     put(clinic.member, "joined", {"id": ["p1"]})
     clinic.member.comity("key", "share", "study", "--out", clinic.member.home.parent / "key")
@@ -139,6 +137,7 @@ def test_a_table_that_fails_does_not_stop_another(clinic: Clinic) -> None:
     assert clinic.agent.rows("FROM good") == [(1,)]
 
 
+@pytest.mark.quick
 def test_a_project_knows_when_its_code_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -161,6 +160,7 @@ def test_a_table_with_too_many_partitions_is_refused(clinic: Clinic, monkeypatch
     assert (said["code"], "more than 2 partitions" in said["message"]) == ("table_unusable", True)
 
 
+@pytest.mark.quick
 def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
     put(clinic.member, "board", {"n": [1]})
     put(clinic.member, "released", {"n": [1]}, "board")
@@ -169,6 +169,7 @@ def test_lineage_names_only_what_was_delegated(clinic: Clinic) -> None:
     assert "board" not in json.dumps(said)
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("tool", "more"), [("query", {}), ("make", {"asset": "drafts/endless"})])
 def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str]) -> None:
@@ -185,7 +186,6 @@ def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str])
     assert not list((clinic.member.home / "results").rglob("endless*"))
 
 
-@pytest.mark.slow
 def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
     request, intent = clinic.deferred("query")
     with ThreadPoolExecutor() as pool:
@@ -197,7 +197,6 @@ def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
         assert cells(new.result()["rows"])[0] == ("p1",)
 
 
-@pytest.mark.slow
 def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clinic) -> None:
     request, intent = clinic.deferred("make", asset="drafts/fees")
     words = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]
@@ -224,7 +223,6 @@ def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clini
     assert clinic.agent.call("wait", request=request, seconds=3)["outcome"] != "error"
 
 
-@pytest.mark.slow
 async def test_uncounted_calls_get_a_share_of_the_thread(autojump_clock: object) -> None:
     calls, used = Calls(), {"looping": 0, "counted": 0}
 

@@ -87,6 +87,7 @@ def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Cli
     assert clinic.intents() == before + 3
 
 
+@pytest.mark.slow
 def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
     made = clinic.agent.call("make", sql="SELECT ward FROM patients", asset="drafts/wards")
     listed = clinic.agent.call("assets")
@@ -181,7 +182,7 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
     assert clinic.agent.rows("FROM drafts.total") == [(str(2**60 + 1),)]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("sql", "rows", "got", "why"),
     [
@@ -199,7 +200,7 @@ def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got:
     assert why in said["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.mostly_slow(22)
 @pytest.mark.parametrize(
     ("sql", "code"),
     [

@@ -264,7 +264,6 @@ async def test_who_has_no_token_learns_nothing(place: Path) -> None:
                 assert (status, problem["code"]) == (401, "token_wrong")
 
 
-@pytest.mark.slow
 async def test_a_token_is_sent_as_a_bearer_token(place: Path) -> None:
     async with solo(place) as house:
         token = token_of(house.home, "reader")
@@ -273,6 +272,7 @@ async def test_a_token_is_sent_as_a_bearer_token(place: Path) -> None:
             assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == status
 
 
+@pytest.mark.slow
 async def test_the_client_tells_a_wrong_token_from_a_wrong_role(place: Path) -> None:
     async with solo(place) as house:
         stranger = NodeClient(house.home.socket, "x" * 43)
@@ -322,7 +322,6 @@ async def test_half_a_character_is_no_fault_of_the_node(place: Path) -> None:
             assert status == 200 or said["code"] == "form_invalid"
 
 
-@pytest.mark.slow
 async def test_a_body_of_no_type_is_told_which_one_is_wanted(place: Path) -> None:
     async with solo(place) as house:
         sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
@@ -424,6 +423,7 @@ async def test_the_document_describes_every_route_and_form(place: Path) -> None:
         assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepForm)}
 
 
+@pytest.mark.slow
 async def test_the_socket_is_the_owners_alone(place: Path) -> None:
     async with solo(place) as house:
         assert stat.S_IMODE(house.home.socket.stat().st_mode) == 0o600

@@ -37,6 +37,8 @@ from houses import RunningHouse, found, inhabited
 from unix_session import unix_session
 from world import NORTH
 
+pytestmark = pytest.mark.slow
+
 PAGE = "127.0.0.1:0"
 SOUND = 4
 """Requests of each operation and role that are as the document says."""
@@ -163,7 +165,6 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
     }
 
 
-@pytest.mark.slow
 async def test_every_answer_is_one_that_the_document_describes(place: Path) -> None:
     homes = found(place, (NORTH,))
     home = homes[NORTH]

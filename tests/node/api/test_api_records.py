@@ -23,8 +23,9 @@ from comity.protocol.bodies.governance import Policy
 from houses import found, hand_of, inhabited, join, sign, street
 from world import NORTH, SOUTH, policy_body
 
+pytestmark = pytest.mark.slow_file
 
-@pytest.mark.slow
+
 async def test_governance_records_reach_every_member(place: Path) -> None:
     async with inhabited(found(place)) as houses:
         north = houses[NORTH]
@@ -40,6 +41,7 @@ async def test_governance_records_reach_every_member(place: Path) -> None:
             assert base64.b64decode(shown["record"]) == record.encoded()
 
 
+@pytest.mark.quick
 async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
     homes = found(place, SOLO)
     other = found(place / "other", (SOUTH,))
@@ -86,7 +88,6 @@ async def test_an_unknown_record_is_not_found(place: Path) -> None:
         assert "plain/never" in str(excinfo.value)
 
 
-@pytest.mark.slow
 @pytest.mark.thorough("test_home_coalition.py passes an epoch on, and test_governing.py admits a newcomer")
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
@@ -119,7 +120,6 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
         assert (await submit(fifth, step("plain/a"))).outcome == "execute"
 
 
-@pytest.mark.slow
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.fault_tolerance import tolerance

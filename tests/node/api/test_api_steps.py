@@ -28,7 +28,7 @@ from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, without_gossip
 from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 
-pytestmark = pytest.mark.slow_file
+pytestmark = pytest.mark.slow
 
 
 async def test_a_step_from_intent_to_lineage(place: Path) -> None:
@@ -87,7 +87,6 @@ async def test_restriction_is_said_in_words(place: Path) -> None:
         ]
 
 
-@pytest.mark.quick
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
     homes = found(place, SOLO)
     async with inhabited(homes) as houses:

@@ -37,6 +37,7 @@ async def asked(house: RunningHouse, made: str, member: str = NORTH, **how: Any)
     return await house.ask(partial(NodeClient.releasable, form=ReleaseForm(made, member, **how)))
 
 
+@pytest.mark.slow
 async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
     releases = (Release("plain", (NORTH,), ("officer",)), Release("health", ("clinic-south.example",)))
     async with solo(place, policy=policy_body(releases=releases)) as house:

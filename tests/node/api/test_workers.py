@@ -89,6 +89,7 @@ async def test_a_worker_makes_what_its_token_covers_until_that_is_revoked(
             await ask(access, lambda client: client.step(answer.intent))
 
 
+@pytest.mark.slow
 async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(place) as served:
         before = time.time() - 2 * 86_400
@@ -99,6 +100,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
             await ask(access, NodeClient.partner_assets)
 
 
+@pytest.mark.slow
 async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node_is_trusted(
     place: Path,
 ) -> None:

@@ -32,6 +32,7 @@ def variables_in(text: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in lines)
 
 
+@pytest.mark.slow
 async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(place)
     # The policy of this node covers `released`.

@@ -98,6 +98,7 @@ def test_no_request_and_no_copy_can_be_left_out(reports, place):
         assert "No row shows" in comity("verify", folder, status=1).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["declined", "quarantined"])
 def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, place, monkeypatch, hidden):
     north, _ = reports
@@ -127,6 +128,7 @@ def test_text_of_the_statement_is_marked(reports):
     assert page.count("Lie") == page.count("word: &lt;b&gt;Lie") == 1
 
 
+@pytest.mark.slow
 def test_an_earlier_form_is_no_escape(reports):
     north, report = reports
     folder = signed_again(report, north, "statement.json", '"v": 5', '"v": 4')

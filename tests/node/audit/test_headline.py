@@ -23,7 +23,7 @@ from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
 from studies import AT_HOME, EAST, IN_STUDY, INSTITUTE, NORTH, eventually, studies
 from world import SOUTH
 
-pytestmark = pytest.mark.slow_file
+pytestmark = pytest.mark.slow
 
 ALL = ("--require", "enforced,whole,witnessed")
 
@@ -68,7 +68,6 @@ def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it
         assert unmet(alone.audit()[0]) == ["enforced", "witnessed"]
 
 
-@pytest.mark.quick
 def test_a_pruning_leaves_the_rules_enforced():
     with studies() as here:
         north = here.member(NORTH)

@@ -23,6 +23,8 @@ from houses import found, inhabited
 from studies import IN_STUDY, NOTHING_PERSONAL, PATIENTS, clinic_and_institute, eventually, studies
 from world import NORTH, RULES, policy_body
 
+pytestmark = pytest.mark.slow_file
+
 NAMES = """
 @id("names") @mode("restrict") @reason("not_approved")
 forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "personal" }
@@ -48,7 +50,6 @@ def found_in(row: dict) -> list[str]:
     return [" ".join(each.split()[1:3]) for each in row["found_since"]]
 
 
-@pytest.mark.slow
 async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hides_one(
     place: Path, services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,7 +107,6 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "The request was refused" in comity("verify", place / "first").output
 
 
-@pytest.mark.slow
 async def test_findings_after_the_period_are_told_if_their_author_has_a_say(place: Path) -> None:
     async with month(place, busy=False) as m:
         north, key = m.north, place / "anna.pem"
@@ -153,7 +153,6 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
     assert "found_since" in comity("verify", cheated, status=1).errors
 
 
-@pytest.mark.slow
 async def test_a_request_that_is_voted_on_again_is_in_the_report_of_that_time(
     place: Path, services: list, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,7 +197,6 @@ async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> 
         assert "is void" in (await run(house, "credential", "issue", *delegate, *under, status=2)).errors
 
 
-@pytest.mark.slow
 def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() -> None:
     with studies() as here:
         north, institute = clinic_and_institute(
@@ -229,6 +227,7 @@ def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() ->
         assert "failed actuation" not in found_in(report_of("study", "withdrawn"))
 
 
+@pytest.mark.quick
 def test_a_request_without_votes_is_not_called_deferred():
     facts = {
         "at": "",

@@ -235,6 +235,7 @@ async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -
         assert said["unasked"] == {SOUTH: "its node does not answer"}
 
 
+@pytest.mark.quick
 async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path) -> None:
     async with month(place, busy=False) as m:
         for number in range(5):
@@ -277,7 +278,6 @@ async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path,
     assert comity("verify", folder, "--json", status=1).json["rows_unproved"] == 3
 
 
-@pytest.mark.quick
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
 def test_no_cell_runs_as_a_formula(values) -> None:
     line = line_of(values)

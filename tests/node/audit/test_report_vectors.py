@@ -18,6 +18,7 @@ def test_a_vector_has_its_result(vector):
     assert result_of(VECTORS, vector) == vector["result"]
 
 
+@pytest.mark.slow
 def test_the_wording_of_the_form_is_frozen():
     lost = set(json.loads((VECTORS / "wording.json").read_text())) - wording()
     assert not lost, (

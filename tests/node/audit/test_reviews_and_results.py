@@ -117,7 +117,6 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
 
 
-@pytest.mark.slow
 async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
         north, south, now = houses[NORTH], houses[SOUTH], int(time.time())

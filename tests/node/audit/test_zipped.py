@@ -173,6 +173,7 @@ def test_a_small_report_may_have_any_ratio(unpack, monkeypatch):
     assert unpack(zip_of()) == REPORT
 
 
+@pytest.mark.slow
 def test_a_damaged_zip_file_gives_an_error_or_the_same_report(unpack):
     random, unharmed = Random(63), 0
     for _ in range(400):

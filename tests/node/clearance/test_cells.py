@@ -81,7 +81,7 @@ def test_each_condition_and_each_use_has_its_cells():
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in EXPECTED]
 )

@@ -200,7 +200,6 @@ def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_versi
             assert study.institute.version("pooled")["inputs"] == [copied]
 
 
-@pytest.mark.slow
 def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
     with studies() as here:
         study = Study(here, here.member(NORTH), here.member(INSTITUTE))

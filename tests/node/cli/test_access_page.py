@@ -12,6 +12,8 @@ from ports import free_ports
 from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[3] / "docs"
 RULES = "--taxonomy rules/taxonomy.toml --policy rules/policy.toml"
 
@@ -37,7 +39,6 @@ def terminal() -> Iterator[QuickTerminal]:
             terminal.close()
 
 
-@pytest.mark.slow
 def test_credentials_are_issued_delegated_and_revoked_as_the_pages_say(terminal: QuickTerminal) -> None:
     terminal.type("comity key new officer.pem")
     pages = (DOCS / "access.md").read_text() + (DOCS / "approvals.md").read_text()

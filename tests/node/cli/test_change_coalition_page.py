@@ -19,6 +19,8 @@ from transcripts import Typed, steps_of
 from waiting import Wait
 from world import BOARD, INSTITUTE, NORTH, SOUTH
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[3] / "docs/change-coalition.md").read_text()
 WITHIN_S = 60.0
 LOOKS = ("comity coalition proposals", "comity coalition show", "comity waiting")
@@ -209,7 +211,6 @@ def story() -> Iterator[Story]:
         yield story
 
 
-@pytest.mark.slow
 def test_a_coalition_changes_as_the_page_says(story: Story) -> None:
     policy, ballots, spare_key, dismissal = re.findall(r"(?ms)^```console\n(.*?)^```$", PAGE)
     story.tell(block(NEW_POLICY, policy, in_force(1), ballots, signed("ballots.toml"), in_force(2)))

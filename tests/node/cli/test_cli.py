@@ -76,7 +76,7 @@ def test_a_command_is_in_a_module_of_its_name() -> None:
         assert module == name or module.startswith(f"{name}_"), words
 
 
-@pytest.mark.mostly_slow(113)
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])
 def test_a_command_explains_itself(words: tuple[str, ...], command: Any) -> None:
     """Help, an example that begins with the command, `--json`, and a sentence for every parameter."""
@@ -352,7 +352,7 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     assert (shown["kind"], shown["body"]["reason"]) == ("revocation", "withdrawn")
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(7)
 @pytest.mark.parametrize(
     ("words", "said"),
     [

@@ -33,6 +33,8 @@ from houses import DEADLINE_S, RunningHouse, found, inhabited
 from waiting import Wait
 from world import INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 
+pytestmark = pytest.mark.slow_file
+
 DIGEST = sha256(b"measured").hex()
 CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 
@@ -94,7 +96,6 @@ async def fill(house: RunningHouse, answer: StepAnswer, partition: str) -> None:
 # Explaining
 
 
-@pytest.mark.slow
 async def test_an_explanation_agrees_with_the_step(place: Path) -> None:
     """The example of the help: nothing is measured by the command, and the step's own context is supposed."""
     async with solo(place) as house:
@@ -139,6 +140,7 @@ async def test_a_purpose_that_no_policy_names_is_refused(place: Path) -> None:
         assert "warning" not in (await run(house, *words, "audit")).errors
 
 
+@pytest.mark.quick
 async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) -> None:
     """As the bridge says it of its IO managers: so the way is that in which the step is really asked for."""
     only_apart = (Purpose("care", ways=("dry_run",)),)
@@ -182,7 +184,6 @@ async def test_an_explanation_reads_partitions_as_the_step_does(place: Path) -> 
         assert "known partitions are '2026-01-01', '2026-01-02'" in missing.output
 
 
-@pytest.mark.slow
 async def test_an_explanation_takes_run_and_job_of_the_ticket(place: Path) -> None:
     async with solo(place) as house:
         key, credential = await operator(house, place)
@@ -222,7 +223,6 @@ async def operator(house: RunningHouse, place: Path, **changes: str) -> tuple[Pa
     return key, said["credential"]
 
 
-@pytest.mark.slow
 async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
     async with solo(place) as house:
         text = house.home.config.read_text()
@@ -236,7 +236,6 @@ async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
 # Approving
 
 
-@pytest.mark.slow
 async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
     async with two(place) as (north, south):
         await make(north, await submit(north, measured("patients")), b"p")
@@ -289,7 +288,6 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         assert "is of kind permit, but an intent is needed here" in wrong.errors
 
 
-@pytest.mark.slow
 async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
@@ -312,7 +310,6 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
         assert "is only for care" in said["notes"][2]
 
 
-@pytest.mark.slow
 async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
@@ -334,7 +331,6 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         assert "It changes nothing: the credential of the requester is not in order" in said.output
 
 
-@pytest.mark.slow
 async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within(place: Path) -> None:
     body = taxonomy_body()
     deputy = AuthorityClass("deputy", 700_000, within="data-protection-officer")
@@ -380,7 +376,7 @@ async def test_short_ids_work_wherever_an_id_is_taken(place: Path) -> None:
         assert said["targets"] == [first["permit"]]
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_device(place: Path) -> None:
     async with solo(place) as house:
         await make_partition(house, "plain/by_day", "2026-01-01")
@@ -397,6 +393,7 @@ async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_de
         comity(*shlex.split(printed.partition("\n")[0]))
 
 
+@pytest.mark.quick
 async def test_several_partitions_are_listed_and_none_is_chosen(place: Path) -> None:
     async with solo(place) as house:
         for key in ("2026-01-01", "2026-01-02"):
@@ -463,6 +460,7 @@ async def test_names_that_nobody_published_are_warned_of(place: Path) -> None:
         assert (await run(house, "transition", "publish", "--asset", "**", "--strict")).errors == ""
 
 
+@pytest.mark.quick
 def test_names_are_known_without_a_node(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH].path
     said = comity(
@@ -483,7 +481,6 @@ def test_names_are_known_without_a_node(place: Path) -> None:
     assert len(said.json["warnings"]) == 1
 
 
-@pytest.mark.slow
 async def test_transitions_are_listed_and_taken_back(place: Path) -> None:
     async with solo(place) as house:
         said = await told(house, "transition", "publish", "--asset", f"{NORTH}/released", "--purpose", "care")
@@ -498,7 +495,6 @@ async def test_transitions_are_listed_and_taken_back(place: Path) -> None:
         assert "and this command revokes a transition" in wrong.errors
 
 
-@pytest.mark.slow
 async def test_a_revocation_says_whose_and_what_is_left(place: Path) -> None:
     async with solo(place) as house:
         newer = await told(
@@ -517,7 +513,6 @@ async def test_a_revocation_says_whose_and_what_is_left(place: Path) -> None:
         assert "no other credential for runs without a ticket" in last.output
 
 
-@pytest.mark.slow
 async def test_a_refusal_is_told_from_a_restriction(place: Path) -> None:
     """A rule that withholds columns is no reason why an intent was refused."""
     async with solo(place) as house:
@@ -534,7 +529,6 @@ async def test_a_refusal_is_told_from_a_restriction(place: Path) -> None:
             assert "because the rule quasi-identifiers" not in text
 
 
-@pytest.mark.slow
 async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> None:
     rule = (
         '@id("counts") @mode("restrict") @reason("a_low_count") @obliges("min_count(column=n, least=5)")\n'
@@ -551,6 +545,7 @@ async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> No
             assert "moreover restricted: the rule counts says a_low_count" in text
 
 
+@pytest.mark.quick
 def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
     def cause(code: str, mode: str, **parameters: str) -> Any:
         return {"code": code, "rule": "r", "mode": mode, "parameters": parameters, "message": ""}
@@ -566,6 +561,7 @@ def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
     assert because(refused, columns) == "moreover restricted:"
 
 
+@pytest.mark.quick
 def test_columns_that_a_policy_lists_are_named_even_if_all_of_them_are_permitted() -> None:
     output: Any = {"all_columns": True, "columns": ["n", "day"]}
     assert columns_of(output) == "columns n, day"
@@ -575,6 +571,7 @@ def test_columns_that_a_policy_lists_are_named_even_if_all_of_them_are_permitted
 # Homes and tokens
 
 
+@pytest.mark.quick
 async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
     homes = found(place, (NORTH,))
     home = homes[NORTH]
@@ -590,6 +587,7 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
     assert f"no node directory at {place / 'nowhere'}" in absent.errors
 
 
+@pytest.mark.quick
 def test_a_record_of_a_file_needs_no_node(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH].path
     out = place / "c.bin"

@@ -58,6 +58,7 @@ def edit(file: Path, old: str, new: str) -> None:
     file.write_text(text.replace(old, new))
 
 
+@pytest.mark.quick
 def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, Home]) -> None:
     assert f"Next: send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
     alone = {NORTH: homes[NORTH]}
@@ -214,7 +215,6 @@ def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, Ho
     assert "a quorum of 3 of 2 members is not possible: it has to be at least 2" in said.errors
 
 
-@pytest.mark.quick
 def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
     comity("policy", "template", place / "site")
     homes = {NORTH: make_member(place, NORTH), SOUTH: make_member(place, SOUTH, listen="127.0.0.1:4001")}
@@ -339,7 +339,6 @@ def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path) -> 
     comity("verify", bundle, "--roots", earlier)
 
 
-@pytest.mark.quick
 def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path) -> None:
     story = Pooled.told()
     roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
@@ -393,7 +392,6 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
     assert (joined["epoch"], joined["changed"], joined["not_joined"]) == (1, True, None)
 
 
-@pytest.mark.quick
 def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
     place: Path, homes: dict[str, Home]
 ) -> None:

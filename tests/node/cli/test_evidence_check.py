@@ -71,6 +71,7 @@ def test_evidence_that_fails_by_time_names_the_option(vectors):
     assert "--at TIME" in check(*snp, "--at", "2040-01-01", status=1).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form",
     [

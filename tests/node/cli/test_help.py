@@ -34,6 +34,7 @@ def test_every_command_is_in_one_group() -> None:
     )
 
 
+@pytest.mark.slow
 def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
     front, whole = comity("--help").output, comity("--help-all").output

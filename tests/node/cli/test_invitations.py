@@ -239,6 +239,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     assert not any(each in kept for each in (secret, seed_of(secret), code.encode()))
 
 
+@pytest.mark.slow
 def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town) -> None:
     clinic, institute, thief = (
         town.member("clinic", has_port=True),

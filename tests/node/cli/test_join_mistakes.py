@@ -88,7 +88,6 @@ def mistakes(address: str) -> Iterator[str]:
     yield wrong("coalition", "sign", "next.toml", "--home", "east-anew")
 
 
-@pytest.mark.slow
 def test_a_newcomer_is_shown_all_rules_before_it_signs_and_a_member_what_changes(place: Path) -> None:
     for name in ("north", "east"):
         comity("node", "init", "--member", f"clinic-{name}.example", "--listen", "127.0.0.1:4101", name)

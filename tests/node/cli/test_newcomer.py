@@ -16,8 +16,6 @@ from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
 from waiting import Wait
 
-pytestmark = pytest.mark.slow
-
 PAGE = Path(__file__).with_name("newcomer.md")
 STATUS = re.compile(r"\[status (\d)\]")
 FINGERPRINT = re.compile(r"to compare through another channel: ([0-9a-f]{64})")
@@ -77,6 +75,7 @@ def command_of(words: list[str]) -> str:
     return " ".join(named)
 
 
+@pytest.mark.slow
 def test_a_coalition_of_two_from_help_texts_alone(place: Path) -> None:
     terminal, screen = QuickTerminal(place), Screen()
     filled: dict[str, str] = dict(zip(("4101", "4102"), map(str, free_ports(2)), strict=True))

@@ -21,8 +21,6 @@ from command_line import comity
 from houses import card_of, found, hand_of, inhabited, make_member, sign
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.slow
-
 
 def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
     """The next epoch, signed by its drafter."""
@@ -32,6 +30,7 @@ def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
+@pytest.mark.mostly_slow(3)
 def test_data_made_since_a_slow_draft_is_named(
     place: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:
@@ -54,6 +53,7 @@ def test_data_made_since_a_slow_draft_is_named(
     assert named not in comity("coalition", "show", "--home", homes[SOUTH].path).output
 
 
+@pytest.mark.slow
 async def test_data_made_since_a_slow_draft_is_read_and_is_an_input(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,6 +71,7 @@ def test_forms_travel_whole_and_come_back_typed(node: FakeNode, client: NodeClie
     assert client.partner_assets() == []
 
 
+@pytest.mark.slow
 def test_importing_the_client_costs_neither_dagster_nor_the_nodes_server() -> None:
     script = (
         "import sys, comity.node.client;"
@@ -163,6 +164,7 @@ def test_a_problem_without_a_form_still_has_an_error(node: FakeNode, client: Nod
         client.submit_step(FORM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer",
     [
@@ -220,6 +222,7 @@ def wait(event: threading.Event) -> None:
     event.wait(30.0)
 
 
+@pytest.mark.slow
 def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
     released = threading.Event()
     thread = serve(home / "node.sock", lambda _: wait(released))

@@ -84,6 +84,7 @@ def greeted(url: str) -> str:
         route.connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "line", "said"),
     [

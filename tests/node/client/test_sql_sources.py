@@ -189,13 +189,14 @@ def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[
     return found
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("sql", EXACT)
 def test_a_column_has_its_sources_and_no_others(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     wanted = [{name.replace("o_W", "o W") for name in each.split()} for each in EXACT[sql].split(",")]
     assert sources_in(database, sql) == wanted
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize(
     "sql", [*TRICKY, *(form.format(item) for form, item in itertools.product(FORMS, ITEMS))]
 )

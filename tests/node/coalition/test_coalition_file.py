@@ -169,6 +169,7 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
     return [n for n, line in enumerate(text.splitlines(), 1) if line.startswith(beginning)][nth]
 
 
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("old", "new", "at", "key", "problem"),
     [

@@ -77,6 +77,7 @@ def test_one_copy_may_be_complete_already(homes: dict[str, Home]) -> None:
     assert merge_copies(copies(first, whole)) == merge_copies(copies(whole, first)) == whole
 
 
+@pytest.mark.slow
 def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, Home]) -> None:
     """Two of one number would be rivals, and its node would have none."""
     file = draft(list(homes.values()))
@@ -113,6 +114,7 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, Home], pla
     assert merge_copies(copies(founded, one)) == merge_copies(copies(one, founded))
 
 
+@pytest.mark.slow
 def test_the_next_epoch_is_merged_too(homes: dict[str, Home], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer = make_member(place, "uni.example")
@@ -129,6 +131,7 @@ def test_the_next_epoch_is_merged_too(homes: dict[str, Home], place: Path) -> No
     join(merged, newcomer)
 
 
+@pytest.mark.slow
 def test_a_newcomers_forged_certificate_is_found(homes: dict[str, Home], place: Path) -> None:
     founded = merge_copies(copies(*signed_apart(homes)))
     newcomer, forger = make_member(place, "uni.example"), make_member(place / "forger", "uni.example")
@@ -140,12 +143,14 @@ def test_a_newcomers_forged_certificate_is_found(homes: dict[str, Home], place: 
         verified(replace(drafted, records=(*drafted.records, forged)))
 
 
+@pytest.mark.slow
 def test_a_foreign_coalition_is_not_merged(homes: dict[str, Home], place: Path) -> None:
     foreign = read_coalition(found(place / "foreign", (NORTH,))[NORTH].coalition)
     with pytest.raises(ConfigError, match=r"copy-1.toml belongs to another coalition than copy-0.toml"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
 
+@pytest.mark.slow
 def test_a_copy_that_does_not_verify_is_named(homes: dict[str, Home]) -> None:
     good, bad, *_ = signed_apart(homes)
     assert bad.draft is not None

@@ -187,6 +187,7 @@ def test_a_raised_quorum_is_said_too() -> None:
     assert tolerance(7, 5) == tolerance(7)
 
 
+@pytest.mark.slow
 def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, Home]) -> None:
     drafter, *others = homes.values()
     file = sign(draft(list(homes.values())), drafter)
@@ -207,12 +208,14 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, Home]) -> 
         join(file, home)
 
 
+@pytest.mark.slow
 def test_signing_twice_is_signing_once(homes: dict[str, Home]) -> None:
     first = homes[NORTH]
     once = sign(draft(list(homes.values())), first, NOW)
     assert format_coalition(sign(once, first, NOW + 60)) == format_coalition(once)
 
 
+@pytest.mark.slow
 def test_signatures_come_in_any_order(homes: dict[str, Home]) -> None:
     file = draft(list(homes.values()))
     forth, back = file, file
@@ -324,6 +327,7 @@ def test_a_file_that_lost_its_policy_is_not_joined(homes: dict[str, Home]) -> No
             require_joinable(less, card_of(homes[NORTH]), NOW)
 
 
+@pytest.mark.slow
 def test_a_policy_that_the_epoch_does_not_name_changes_nothing(homes: dict[str, Home]) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
     file = signed_by_all(homes)
@@ -347,6 +351,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 # Growing
 
 
+@pytest.mark.slow
 def test_the_next_epoch_is_signed_by_old_and_new(homes: dict[str, Home], place: Path) -> None:
     file = signed_by_all(homes)
     newcomer = make_member(place, "uni.example")

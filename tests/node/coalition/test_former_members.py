@@ -6,8 +6,6 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition, parse_coalition
@@ -57,7 +55,6 @@ def test_a_member_that_took_part_in_ballots_leaves_and_comes_back(place: Path) -
     assert verified(merged_records(founded, back))[0].epoch.number == 2
 
 
-@pytest.mark.slow
 def test_a_former_member_comes_back_with_a_node_that_was_made_anew(place: Path) -> None:
     homes = found(place)
     north, board = homes[NORTH], homes[BOARD]

@@ -49,6 +49,7 @@ def test_the_listed_commands_have_the_options() -> None:
         assert {"home", "coalition"} <= {each.name for each in command.params}, name
 
 
+@pytest.mark.slow
 def test_printed_commands_work_in_a_home_with_several_coalitions(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], AT_HOME)
@@ -144,6 +145,7 @@ def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
     assert second.exists()
 
 
+@pytest.mark.slow
 def test_two_organizations_get_two_addresses_and_admitting_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     with short_folder() as place:
         monkeypatch.chdir(place)

@@ -145,6 +145,7 @@ def test_members_end_a_recognition_by_a_change(here):
     assert "input_not_vouched" in causes(alliance.institute.bridge.explain(form))
 
 
+@pytest.mark.quick
 def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(here):
     north = Region.founded(here, "north", 2)
     alliance = Alliance.founded(here, north)

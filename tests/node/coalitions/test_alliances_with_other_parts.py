@@ -23,7 +23,7 @@ from command_line import comity
 from houses import EarlierClock
 from studies import backup, eventually, policy, prune, restore
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.slow_file
 
 
 @pytest.fixture
@@ -110,6 +110,7 @@ def test_a_newcomer_gets_the_vouchers_and_a_dismissed_owner_ends_them(here):
     eventually(lambda: lacks(newcomer, "pooled", *alliance.inputs))
 
 
+@pytest.mark.quick
 def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(after_hours, here):
     north, alliance, (agreed,) = carried(here)
     carrier = north.carrier

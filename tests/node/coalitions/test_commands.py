@@ -142,6 +142,7 @@ def test_an_agent_without_a_credential_in_one_coalition_gets_a_narrow_command(he
     )
 
 
+@pytest.mark.quick
 def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     north = here.member(NORTH)
     for name, column in (("home", "email"), ("study", "ward")):
@@ -205,7 +206,6 @@ def test_a_new_certificate_is_made_for_every_coalition(here: Studies, words: str
     assert north.step("secret_patients").outcome == "execute"
 
 
-@pytest.mark.quick
 def test_versions_cross_into_a_successor_in_the_same_home(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member("institute.example")
     here.found("study", [north, institute], AT_HOME)

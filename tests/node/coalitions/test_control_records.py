@@ -187,7 +187,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
     assert first + size > signed["position"]
 
 
-@pytest.mark.slow
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("has_new_key", [False, True])
 def test_a_coalition_that_was_left_can_be_pruned(here: Studies, *, has_new_key: bool) -> None:
     north, _ = clinic_and_institute(here)

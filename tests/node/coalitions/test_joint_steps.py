@@ -34,7 +34,7 @@ from studies import (
     policy,
 )
 
-pytestmark = pytest.mark.slow_file
+pytestmark = pytest.mark.slow
 
 NO_DAYS = """
 @id("no-days") @mode("restrict") @reason("days_stay")
@@ -133,9 +133,7 @@ def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
         north.bridge.start(StartForm(answer.intent, "released"))
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("refusing", ["home", "study"])
-@pytest.mark.mostly_slow(2)
 def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refusing: str) -> None:
     rules = [on("released", REFUSED), on("released", DEFERRED, APPROVED)]
     north, _ = clinic_and_institute(here, *(rules if refusing == "home" else reversed(rules)))

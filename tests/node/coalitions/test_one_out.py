@@ -25,6 +25,8 @@ from command_line import comity
 from houses import hand_of
 from studies import NORTH, Member, Studies, clinic_and_institute, eventually, policy, studies
 
+pytestmark = pytest.mark.slow_file
+
 EXPECTED = ("coalition_out", "coalition_failed", "store_failed")
 
 
@@ -54,6 +56,7 @@ def goes_on_at_home(north: Member) -> None:
     assert "it is out" in findings(north, "in study")[0]["sentence"]
 
 
+@pytest.mark.quick
 def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_path: Path) -> None:
     north, institute = clinic_and_institute(here)
     institute.make("released")
@@ -113,7 +116,6 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     assert "may decide on" in refusal(north, "two")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_store", [True, False])
 def test_a_coalition_that_fails_is_closed(
     here: Studies, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
@@ -139,7 +141,6 @@ def test_a_coalition_that_fails_is_closed(
     assert north.step("secret_patients").outcome == "execute"
 
 
-@pytest.mark.slow
 def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_coalition(
     here: Studies,
 ) -> None:
@@ -162,7 +163,6 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
     assert north.step("released").outcome == "execute"
 
 
-@pytest.mark.slow
 def test_a_dismissal_is_told_while_the_node_runs(here: Studies) -> None:
     north, institute = clinic_and_institute(here)
     file = here.place / "leave.toml"

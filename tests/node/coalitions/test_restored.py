@@ -38,6 +38,8 @@ from studies import (
     studies,
 )
 
+pytestmark = pytest.mark.slow_file
+
 WITHDRAWN = on(
     "released",
     '@mode("restrict") @reason("withdrawn") @obliges("without_listed(column=id, list=withdrawals)")',
@@ -68,7 +70,6 @@ def warned(member: Member) -> set[str]:
     return {each["about"] for each in warnings(member)}
 
 
-@pytest.mark.slow
 def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None:
     north, _ = clinic_and_institute(here, WITHDRAWN)
     north.make("withdrawals")
@@ -110,7 +111,6 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     waits(lambda: north.step(released))
 
 
-@pytest.mark.slow
 def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) -> None:
     north, _ = clinic_and_institute(here, WITHDRAWN)
     # The rule cannot apply to an asset of another name, so this one needs no list.
@@ -152,6 +152,7 @@ def states(member: Member, holder: Holder) -> set[str]:
     }
 
 
+@pytest.mark.quick
 def test_a_table_from_after_the_backup_is_to_be_made_again(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
@@ -240,7 +241,6 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
     assert not warned(north)
 
 
-@pytest.mark.slow
 def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_waits(here: Studies) -> None:
     north, institute = clinic_and_institute(here, "", on("pooled", DEFERRED, APPROVED))
     person = officer(north, "--coalition", "study")
@@ -263,7 +263,6 @@ def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_wai
     eventually(lambda: institute.bridge.step(intent).votes[NORTH] == "restore_unconfirmed")
 
 
-@pytest.mark.slow
 def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
     """After work in two coalitions, events that wait, questions by asset, and a restore."""
     north, _ = clinic_and_institute(here)

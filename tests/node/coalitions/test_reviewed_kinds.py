@@ -16,8 +16,6 @@ from dbt_processes import DBT
 from exec_runs import Bench
 from studies import NORTH, Studies, policy
 
-pytestmark = pytest.mark.slow
-
 EVERYTHING = policy({"*/**": "internal"})
 REVIEWED = """
 @id("reviewed") @mode("defer") @reason("code_not_reviewed") @needs("code_review")

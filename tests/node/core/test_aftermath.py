@@ -42,7 +42,6 @@ def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
     return autojump_clock
 
 
-@pytest.mark.quick
 async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump: object) -> None:
     world = World(FOUR, policy=policy_body(WARY))
     async with running(world) as nodes:
@@ -412,7 +411,6 @@ async def test_an_owner_marks_what_it_meets_late(autojump: object) -> None:
         await until(lambda: marks_by(north, b) == [NORTH])
 
 
-@pytest.mark.quick
 async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:

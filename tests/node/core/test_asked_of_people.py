@@ -107,6 +107,7 @@ async def test_nobody_is_asked_to_approve_without_an_owner_that_has_left(
         assert [row["goes_on_by_itself"] for row in waiting(institute.core)] == [False]
 
 
+@pytest.mark.slow
 async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organizations(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -123,6 +124,7 @@ async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organiza
         assert issued == {SOUTH: 1, INSTITUTE: 1, NORTH: CREDENTIALS_MAX - 1}
 
 
+@pytest.mark.slow
 async def test_what_waits_for_people_is_hidden_by_nothing_newer(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,7 +148,6 @@ async def test_what_waits_for_people_is_hidden_by_nothing_newer(
         assert len(waits(again)) == 3
 
 
-@pytest.mark.slow
 async def test_what_waits_for_people_is_hidden_by_no_long_list(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,7 +167,6 @@ def holds_intents(node: RunningNode, count: int) -> bool:
     return len(node.core.store.of_kind("intent")) == count
 
 
-@pytest.mark.slow
 async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:

@@ -100,6 +100,7 @@ def signed_by(town: Town, *signers: str, **changes: Any) -> SignedRecord:
     return successor(town.world, START, signers=signers, **changes)
 
 
+@pytest.mark.slow
 def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
     town = Town()
     town.down = {BOARD}

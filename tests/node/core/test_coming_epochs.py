@@ -165,6 +165,7 @@ def lineage(world: World) -> list[SignedRecord]:
     return [r.record for i in tuple(holdings._execution) if (r := holdings.get(i)) is not None]
 
 
+@pytest.mark.slow
 def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
     """A writer that contradicts itself is not forgiven for a voter's restart."""
     world = World()
@@ -178,6 +179,7 @@ def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
     assert head in {one.id, two.id}
 
 
+@pytest.mark.slow
 def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> None:
     world = World()
     institute = world[INSTITUTE]

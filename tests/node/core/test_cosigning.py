@@ -47,6 +47,7 @@ def show(
     return bool(answer_cosign(witness, frame, node_of(by)).line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "later"), [(1, 1), (1, 2), (4, 4), (4, 8), (4, 9), (7, 8), (7, 7), (6, 33)])
 def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: int) -> None:
     world = World()
@@ -59,6 +60,7 @@ def test_a_second_history_is_proved_once_and_never_cosigned(size: int, later: in
     assert show(witness, world, history("one", later), size)
 
 
+@pytest.mark.slow
 def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
     world = World()
     witness = still(world, B)

@@ -6,6 +6,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from comity.attestation.authority.signing import SigningKey
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
@@ -65,6 +67,7 @@ def renew(home: Home) -> None:
     write_coalition(home.coalition, sign(read_coalition(home.coalition), home, int(time.time()) + YEARS_S))
 
 
+@pytest.mark.slow
 async def test_they_meet_again_by_themselves(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     for home in homes.values():

@@ -35,6 +35,7 @@ def test_equal_arguments_give_equal_nodes(
     assert others("own", about, frozenset(names), turn) == asked
 
 
+@pytest.mark.slow
 @given(NAMES, st.binary(max_size=64))
 def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about: bytes) -> None:
     asked = [name for turn in range(4) for name in others("own", about, names, turn)]

@@ -110,6 +110,7 @@ async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump: object
             await until(lambda number=number: generation(nodes[BOARD]) == number, 5)
 
 
+@pytest.mark.slow
 async def test_who_lacks_nothing_asks_nobody(autojump: object, no_pull: None) -> None:
     async with four() as (world, nodes):
         said = tells(world, nodes, NORTH)

@@ -162,7 +162,6 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
     assert peer.pages > 2
 
 
-@pytest.mark.slow
 def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     world = World()
     north, south = still(world, NORTH), still(world, SOUTH)

@@ -124,6 +124,7 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
         assert len({(r.member, r.header.subject) for r in proofs(south)}) == len(proofs(south))
 
 
+@pytest.mark.slow
 async def test_own_contradictions_are_told_to_the_operator_only(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
@@ -229,6 +230,7 @@ def test_an_answer_that_is_no_vote_is_not_held_without_being_kept() -> None:
     assert [record.id for record in core.admit([revocation]).admitted] == [revocation.id]
 
 
+@pytest.mark.slow
 async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,6 +296,7 @@ def test_a_store_that_has_another_vote_has_the_last_word_every_time() -> None:
         assert answer.code == "voted_before"
 
 
+@pytest.mark.slow
 def test_who_says_again_what_voters_knew_takes_no_permit_away() -> None:
     """A second record with the effect of one that they named changes nothing; one with another effect does."""
     world = World(FOUR)

@@ -25,6 +25,8 @@ from older_stores import sql
 from proxies import proxy, secure, through
 from world import NORTH
 
+pytestmark = pytest.mark.slow_file
+
 
 @pytest.fixture
 def witness():
@@ -86,6 +88,7 @@ async def set_back(home, witness, *, without_checkpoints=False):
         sql(home.store, "DELETE FROM checkpoints")
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", [4, 1])
 async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, witness, kind, monkeypatch):
@@ -113,6 +116,7 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
     assert f"{size}. Not witnessed, and so only its word: 0" in said
 
 
+@pytest.mark.quick
 async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, witness):
     home, stranger = home_with(place, witness), HttpWitness()
     echo = f"{PREFIX} \x1b[31m".encode()
@@ -161,7 +165,6 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
     assert not any("elsewhere" in path for path, _ in witness.asked)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("without_checkpoints", [False, True])
 async def test_the_nodes_own_signature_at_the_witness_shows_that_its_disk_was_set_back(
     place, witness, without_checkpoints
@@ -176,7 +179,6 @@ async def test_the_nodes_own_signature_at_the_witness_shows_that_its_disk_was_se
     assert all(path.startswith(f"{PREFIX}/public/") for path, body in witness.asked if not body)
 
 
-@pytest.mark.slow
 async def test_a_witness_that_shows_no_checkpoint_only_refuses_another_history(place, witness):
     home = home_with(place, witness)
     await set_back(home, witness)
@@ -206,7 +208,6 @@ async def test_a_new_key_does_not_hide_the_records_that_a_witness_has_seen(place
     assert (lost["log"], lost["signed"]) == (earlier, witness.size(earlier))
 
 
-@pytest.mark.slow
 async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatch):
     async def told():
         return await trio.to_thread.run_sync(lambda: witness.drips.get(timeout=DEADLINE_S))
@@ -228,7 +229,6 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
         assert [await told(), await told()] == ["begun", "ended"]
 
 
-@pytest.mark.slow
 async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certificate(place, monkeypatch):
     with (
         http_witness(lambda server: secure(server, place, "witness.example")) as witness,
@@ -242,7 +242,6 @@ async def test_an_https_witness_is_reached_through_a_proxy_and_needs_a_certifica
     assert {line for line, _ in between.asked} == {"CONNECT witness.example:443 HTTP/1.1"}
 
 
-@pytest.mark.slow
 def test_a_restored_node_has_its_witnesses(place):
     home = home_with(place, HttpWitness(url="http://127.0.0.1:1"))
     comity("node", "backup", place / "backup.tar", "--home", home.path)

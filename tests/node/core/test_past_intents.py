@@ -18,6 +18,8 @@ from nodes import RunningNode, running, until
 from stepping import defaults, step
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
+pytestmark = pytest.mark.slow_file
+
 
 async def submit(
     node: RunningNode, world: World, output: str = "plain/a", *more: str, together: bool = False
@@ -89,7 +91,6 @@ async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_what_others_say_of_an_intent_hides_nothing_of_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -120,7 +121,6 @@ async def test_what_others_say_of_an_intent_hides_nothing_of_it(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 async def test_what_has_waited_longest_is_listed_first(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:
@@ -137,6 +137,7 @@ async def test_what_has_waited_longest_is_listed_first(autojump_clock: trio.test
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.quick
 async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +160,6 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", ["ask", "permit"])
 async def test_what_others_say_of_an_intent_says_not_where_it_stood(
     autojump_clock: trio.testing.MockClock, lie: str

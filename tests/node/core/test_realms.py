@@ -86,6 +86,7 @@ async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
         assert newest(north, A) == first
 
 
+@pytest.mark.slow
 async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump: object) -> None:
     """Its data are deleted, and a later preview of the same name begins with production's."""
     world = world_with_previews(NORTH)
@@ -98,7 +99,6 @@ async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump: object)
         assert (newest(north, A, PREVIEW), newest(north, A)) == (first, first)
 
 
-@pytest.mark.slow
 async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> None:
     world = world_with_previews(NORTH)
     async with running(world) as nodes:
@@ -120,6 +120,7 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> N
         assert reads.read(north.core, form).actuation == tried.hex()
 
 
+@pytest.mark.slow
 async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump: object) -> None:
     world = world_with_previews(NORTH, INSTITUTE)
     async with running(world) as nodes:

@@ -16,7 +16,7 @@ from nodes import RunningNode, running, until
 from stepping import defaults, step
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gossip")]
+pytestmark = pytest.mark.usefixtures("gossip")
 
 
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
@@ -49,6 +49,7 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,8 @@ from comity.node.home.home import ORGANIZATION_KEY
 from houses import RunningHouse, card_of, found, hand_of, inhabited, short_folder
 from world import NORTH, SOUTH, key
 
+pytestmark = pytest.mark.slow
+
 
 async def warnings(house: RunningHouse) -> list[dict[str, str]]:
     findings = (await run(house, "node", "doctor", "--json", status=None)).json["checks"]
@@ -27,7 +29,6 @@ async def problem(house: RunningHouse) -> str:
     return next(each["problem"] for each in members if each["member"] == NORTH)
 
 
-@pytest.mark.slow
 async def test_the_doctor_of_each_member_warns_of_a_second_node() -> None:
     with short_folder() as place:
         homes = found(place, (NORTH, SOUTH))

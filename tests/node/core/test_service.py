@@ -41,6 +41,7 @@ async def four(**options: object) -> AsyncGenerator[tuple[World, dict[str, Runni
         yield world, nodes
 
 
+@pytest.mark.slow
 async def test_a_step_is_decided_by_all(autojump: object) -> None:
     async with four() as (world, nodes):
         answer = await submit(nodes[NORTH], world, step("plain/a"))
@@ -51,6 +52,7 @@ async def test_a_step_is_decided_by_all(autojump: object) -> None:
         assert [cause.code for cause in refused.causes] == ["forbidden_class"]
 
 
+@pytest.mark.slow
 async def test_ungoverned_steps_leave_no_trace(autojump: object) -> None:
     async with four() as (world, nodes):
         answer = await submit(nodes[NORTH], world, step("scratch"))
@@ -112,6 +114,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
         assert [cause.code for cause in broken.causes] == ["sidecar_unreadable"]
 
 
+@pytest.mark.slow
 async def test_a_sidecar_alone_brings_the_lineage(autojump: object) -> None:
     """The writer's node is gone; what lies beside the bytes suffices to ask and to read."""
     async with four() as (world, nodes):
@@ -173,6 +176,7 @@ async def test_a_member_that_never_answers_delays_no_other(autojump: object) -> 
         )
 
 
+@pytest.mark.slow
 async def test_approval_goes_to_whoever_waits_for_it(autojump: object) -> None:
     async with four() as (world, nodes):
         south, institute = nodes[SOUTH], nodes[INSTITUTE]
@@ -195,6 +199,7 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump: object) -> None:
         assert decisions.answer(institute.core, intent_id).intent == answer.intent
 
 
+@pytest.mark.slow
 async def test_revocation_stops_an_unstarted_permit(autojump: object) -> None:
     async with four() as (world, nodes):
         north = nodes[NORTH]
@@ -249,6 +254,7 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(
         assert (expires(begun), expires(other)) == (begun.expires, other.expires)
 
 
+@pytest.mark.slow
 async def test_next_generation_names_the_one_before(autojump: object) -> None:
     async with four() as (world, nodes):
         north = nodes[NORTH]
@@ -259,6 +265,7 @@ async def test_next_generation_names_the_one_before(autojump: object) -> None:
             assert head.generation == generation
 
 
+@pytest.mark.slow
 async def test_a_re_execution_resumes_the_waiting_intent(autojump: object) -> None:
     async with four() as (world, nodes):
         institute = nodes[INSTITUTE]
@@ -335,6 +342,7 @@ async def test_one_members_junk_does_not_hide_what_others_publish(
         assert [row.asset for row in published_assets.partner_assets(institute.core)] == [f"{NORTH}/plain/a"]
 
 
+@pytest.mark.slow
 async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump: object) -> None:
     async with four() as (world, nodes):
         north, south = nodes[NORTH], nodes[SOUTH]

@@ -15,13 +15,12 @@ from houses import DEADLINE_S, found, inhabited
 from older_stores import sql
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.slow
-
 
 async def checkpointed(house):
     return (await house.ask(lambda client: AuditClient(client).checkpoint(), "reader"))["problems"]
 
 
+@pytest.mark.slow
 async def test_members_cosign_a_checkpoint_over_all_records(place):
     homes = found(place, (NORTH, SOUTH))
     async with inhabited(homes) as houses:

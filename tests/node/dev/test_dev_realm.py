@@ -16,6 +16,8 @@ from comity.node.dev.folder import REALM, REFUSED, DevFolder
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
 from houses import RunningHouse, short_folder, street
 
+pytestmark = pytest.mark.slow_file
+
 HELLO = "first.dev.test/hello"
 WANTED = "first.dev.test/wanted"
 
@@ -70,7 +72,6 @@ async def test_what_it_makes_is_of_the_preview(folder: DevFolder) -> None:
             assert row["realms"] == [REALM]
 
 
-@pytest.mark.slow
 async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> None:
     async with running(folder) as (first, *_):
         answer = await in_production(first)
@@ -79,7 +80,6 @@ async def test_no_credential_makes_anything_in_production(folder: DevFolder) -> 
         assert list(answer.votes.values()) == ["refuse"] * 3
 
 
-@pytest.mark.slow
 async def test_production_reads_nothing_that_was_made_in_dev(
     folder: DevFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,7 +96,6 @@ async def test_production_reads_nothing_that_was_made_in_dev(
             await submit(first, step("wanted", HELLO, purpose="dev"))
 
 
-@pytest.mark.slow
 async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
     content = b"content"
 
@@ -114,5 +113,6 @@ async def test_another_coalition_does_not_admit_it(folder: DevFolder) -> None:
             assert rows == []
 
 
+@pytest.mark.quick
 def test_its_members_are_nobodys_domain(folder: DevFolder) -> None:
     assert [each.member for each in folder.members] == ["first.dev.test", "second.dev.test", "third.dev.test"]

@@ -6,8 +6,6 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 PROGRAM = """
 import os, signal, time
 from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
@@ -33,6 +31,7 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.parametrize("name", [signal.SIGINT.name, signal.SIGTERM.name])
+@pytest.mark.mostly_slow(2)
 def test_an_interrupt_that_python_drops_is_raised_again(name: str) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", PROGRAM.format(name=name)],

@@ -176,6 +176,7 @@ def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("text", "message"),
     [

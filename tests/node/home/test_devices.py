@@ -50,6 +50,7 @@ def test_a_token_signs_with_the_pin_of_a_file(
     assert verify_signature(device.public, MESSAGE, device.sign(MESSAGE))
 
 
+@pytest.mark.slow
 def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     address = token(tmp_path, monkeypatch)
     made = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
@@ -95,7 +96,7 @@ def test_a_wrong_address_is_not_repeated_and_makes_no_key(
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "then"),
     [

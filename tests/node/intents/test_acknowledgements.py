@@ -65,6 +65,7 @@ def effective(node: RunningNode, record: SignedRecord) -> bool:
     return found is not None and bool(found["effective"])
 
 
+@pytest.mark.slow
 async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autojump: object) -> None:
     async with four() as (world, nodes):
         await nodes[BOARD].stop()
@@ -86,6 +87,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
         assert reach.missing == (BOARD,)
 
 
+@pytest.mark.slow
 async def test_what_is_effective_gains_no_permit_any_more(autojump: object) -> None:
     async with four() as (world, nodes):
         revocation = world[NORTH].revoke(automation(world, NORTH).id)
@@ -96,6 +98,7 @@ async def test_what_is_effective_gains_no_permit_any_more(autojump: object) -> N
         assert answer.outcome == "refuse"
 
 
+@pytest.mark.slow
 async def test_each_node_acknowledges_once_also_after_a_restart(autojump: object) -> None:
     async with four() as (world, nodes):
         revocation = world[NORTH].revoke(automation(world, NORTH).id)
@@ -216,6 +219,7 @@ async def test_no_more_is_acknowledged_than_is_looked_at(autojump: object) -> No
     assert len(named) == ADVERSE_PER_SUBJECT_MAX
 
 
+@pytest.mark.slow
 async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump: object) -> None:
     async with four() as (world, nodes):
         second = world[SOUTH].certify("n2")

@@ -82,7 +82,6 @@ async def test_what_others_found_good_adds_to_the_weight(autojump: object) -> No
         assert after.checks == ["plain/a:rows_there"]
 
 
-@pytest.mark.slow
 async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_that(autojump: object) -> None:
     world = World(FOUR, policy=policy_body(DEMANDING))
     async with running(world) as nodes:

@@ -19,7 +19,7 @@ from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
 from waiting import Wait
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.slow_file
 
 REASON = 'no birth dates, "please" \u05d0\u3164'
 """Of another direction of reading, with quotes, and with a letter that nobody sees."""
@@ -230,6 +230,7 @@ async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(
         assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["of today"]
 
 
+@pytest.mark.quick
 async def test_an_approval_that_is_taken_back_revives_no_older_decline(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -88,7 +88,7 @@ async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
         assert caught.value.code == "permit_used"
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [

@@ -87,6 +87,7 @@ async def test_a_fault_is_explained_as_an_abstention(
     assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "reachable", "outcome"),
     [

@@ -45,6 +45,8 @@ from page_visits import CONTEXT, pair
 from waiting import Wait
 from world import NORTH, SOUTH, START, World
 
+pytestmark = pytest.mark.slow_file
+
 
 def unit(output: str, *inputs: str) -> LaunchedStep:
     return LaunchedStep(
@@ -79,7 +81,6 @@ async def until_waiting(house: RunningHouse, count: int) -> list[Any]:
     return rows
 
 
-@pytest.mark.slow
 async def test_ticks_of_a_schedule_wait_for_the_same_once(place: Path) -> None:
     async with solo(place) as house:
         first = await launch(house, "tick-1", unit("pooled"), recurring=True)
@@ -102,7 +103,6 @@ async def test_ticks_of_a_schedule_wait_for_the_same_once(place: Path) -> None:
             assert (said.steps[0].intent, said.held_already) == ("", "")
 
 
-@pytest.mark.slow
 async def test_every_held_run_knows_where_its_intent_stands(place: Path) -> None:
     async with solo(place) as house:
         first = await launch(house, "run-1", unit("pooled"), recurring=True)
@@ -115,7 +115,6 @@ async def test_every_held_run_knows_where_its_intent_stands(place: Path) -> None
             assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
-@pytest.mark.slow
 async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(place: Path) -> None:
     async with solo(place) as house:
         intent = (await launch(house, "run-1", unit("pooled"), unit("plain/a"))).steps[0].intent
@@ -132,6 +131,7 @@ async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(place:
         assert (again.steps[0].outcome, again.steps[0].intent == intent) == ("defer", False)
 
 
+@pytest.mark.quick
 async def test_what_is_launched_while_automation_has_no_credential_is_held(place: Path) -> None:
     async with inhabited(found(place, (NORTH,))) as houses:
         (said,) = (await launch(houses[NORTH], "run-1", unit("plain/a"))).steps
@@ -143,7 +143,6 @@ async def test_what_is_launched_while_automation_has_no_credential_is_held(place
         assert said.outcome == "execute"
 
 
-@pytest.mark.slow
 async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(place: Path) -> None:
     async with solo(place) as house:
         # Its step waited for the decision by itself, until the run failed.
@@ -154,7 +153,6 @@ async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(pl
         assert await waiting(house) == []
 
 
-@pytest.mark.slow
 async def test_a_run_whose_input_was_made_anew_is_asked_for_again(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("plain/a")), b"first")
@@ -169,7 +167,6 @@ async def test_a_run_whose_input_was_made_anew_is_asked_for_again(place: Path) -
         assert [row["intent"] for row in await waiting(house)] == [after]
 
 
-@pytest.mark.slow
 async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: Path) -> None:
     async with solo(place) as house:
         before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
@@ -186,7 +183,6 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: 
         assert f"asked with the code {after}; {changed}" in text
 
 
-@pytest.mark.slow
 async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(
     place: Path,
 ) -> None:
@@ -207,7 +203,6 @@ async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_t
         assert await waiting(house) == []
 
 
-@pytest.mark.slow
 async def test_a_step_that_waits_by_itself_keeps_its_intent(place: Path) -> None:
     async with solo(place) as house:
         asked = await submit(house, step("pooled", run="running", context=CONTEXT, wait_s=0.3))
@@ -217,7 +212,6 @@ async def test_a_step_that_waits_by_itself_keeps_its_intent(place: Path) -> None
         assert [row["intent"] for row in await waiting(house)] == [asked.intent]
 
 
-@pytest.mark.slow
 async def test_what_would_make_the_same_is_told_apart(place: Path) -> None:
     async with solo(place) as house:
         asked: list[str] = []
@@ -237,7 +231,6 @@ async def test_what_would_make_the_same_is_told_apart(place: Path) -> None:
             assert f"unlike others that wait, from {NORTH}/plain/a, generation {number}\n" in text
 
 
-@pytest.mark.slow
 async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
@@ -260,7 +253,6 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
             assert (missed in said.output) == (house is south)
 
 
-@pytest.mark.slow
 async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path) -> None:
     homes = found(place, (NORTH,))
     async with inhabited(homes) as houses:
@@ -280,6 +272,7 @@ async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path)
         assert sorted(await north.ask(NodeClient.held_runs)) == ["run-2", "run-3", "run-4"]
 
 
+@pytest.mark.quick
 async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(place: Path) -> None:
     async with solo(place) as house:
         held = await launch(house, "run-1", unit("plain/a", "patients"))
@@ -308,6 +301,7 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(place: Path) 
         assert await house.ask(NodeClient.held_runs) == []
 
 
+@pytest.mark.quick
 async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(place: Path) -> None:
     async with solo(place) as house:
         intents: set[str] = set()
@@ -318,6 +312,7 @@ async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(place: Pa
         assert len(intents) == 3
 
 
+@pytest.mark.quick
 def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
     core = still(World(), NORTH)
     form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
@@ -336,6 +331,7 @@ def test_a_run_that_its_queue_does_not_ask_about_is_forgotten() -> None:
     assert [held.run for held in held_runs(core)] == ["run-1"]
 
 
+@pytest.mark.quick
 def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
     """A ticket for one purpose would not cover the other steps."""
     world = World()
@@ -350,6 +346,7 @@ def test_the_ticket_of_a_run_for_several_purposes_names_none() -> None:
         assert signable(core, intent, [{"code": "launch_ticket"}], "")["purpose"] == purpose
 
 
+@pytest.mark.quick
 def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
     core, teller = still(World(), NORTH), IntentChanges()
     form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
@@ -366,6 +363,7 @@ def test_people_are_told_once_of_a_run_that_lacks_an_input() -> None:
     assert teller.told == ()
 
 
+@pytest.mark.quick
 def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -> None:
     core, intent = still(World(), NORTH), bytes(32)
     form = LaunchForm("dagster", "run-1", "study", "", [unit("plain/a")], holds=True)
@@ -391,6 +389,7 @@ async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(p
                 await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalForm(wrong)), "operator")
 
 
+@pytest.mark.quick
 def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew() -> None:
     core = still(World(), NORTH)
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])

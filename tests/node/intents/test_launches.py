@@ -88,7 +88,6 @@ async def test_each_step_has_an_answer_of_its_own(place: Path) -> None:
         assert (unknown.standing, unknown.steps) == ("unknown", {})
 
 
-@pytest.mark.slow
 async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(
     place: Path,
 ) -> None:
@@ -164,6 +163,7 @@ async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_onc
         assert codes(other.steps[0]) == ["forbidden_class"]
 
 
+@pytest.mark.slow
 async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(place: Path) -> None:
     async with solo(place) as house:
         held = (await equip(house, subject="node/other")).id.hex()

@@ -20,6 +20,8 @@ from comity.protocol.writing.identifiers import sha256
 from nodes import still
 from world import FOUR, NORTH, SOUTH, START, Organization, World
 
+pytestmark = pytest.mark.slow
+
 LATE = 253_402_300_799
 """The last second that a record can name."""
 
@@ -49,7 +51,6 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
     return world, core, own
 
 
-@pytest.mark.slow
 def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     _, core, own = flooded()
     decided = {row["decision"] for row in views.decisions(core)}

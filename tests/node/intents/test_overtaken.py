@@ -104,7 +104,6 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
         assert await withdrawn(node) == [asked.intent]
 
 
-@pytest.mark.slow
 async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_approves_it(
     autojump: trio.testing.MockClock,
 ) -> None:

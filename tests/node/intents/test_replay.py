@@ -36,7 +36,7 @@ from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, street
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.slow_file
 
 TWO = (NORTH, SOUTH)
 ASSET = f"{NORTH}/plain/a"
@@ -117,6 +117,7 @@ async def test_a_start_for_a_second_actuation(place: Path) -> None:
         assert await refused_actuation(north, again) == "permit_used"
 
 
+@pytest.mark.quick
 async def test_a_run_that_goes_on_with_anothers_results_has_its_own_authority(place: Path) -> None:
     """As a graph does that somebody else executes again from where it failed."""
     async with two(place) as (north, _):
@@ -179,6 +180,7 @@ async def test_a_partners_older_genuine_version(place: Path) -> None:
         assert (await read(south, dataclasses.replace(new, intent=answer.intent))).admitted
 
 
+@pytest.mark.quick
 async def test_an_own_older_file_says_which_run_made_the_newer_one(place: Path) -> None:
     """Two programs make one asset in two folders, and somebody reads the older one."""
     async with two(place) as (north, _):
@@ -308,6 +310,7 @@ async def test_a_permit_that_another_run_has_begun_to_use(place: Path) -> None:
         assert started.attempt == 2
 
 
+@pytest.mark.quick
 async def test_a_permit_taken_by_a_run_that_never_asked(place: Path) -> None:
     async with two(place) as (north, _):
         first = await submit(north, step("plain/a", run="run-1"))
@@ -333,6 +336,7 @@ async def test_a_permit_that_no_run_has_begun_to_use_is_taken_over(place: Path) 
         assert caught.value.code == "permit_of_another_run"
 
 
+@pytest.mark.quick
 async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> None:
     """They named all files of the evidence, with those that nothing uses."""
     whole, used = sha256(b"all files").hex(), sha256(b"files that may run").hex()
@@ -344,6 +348,7 @@ async def test_a_permit_for_the_code_as_earlier_bridges_name_it(place: Path) -> 
         assert (second.intent, other.intent != first.intent) == (first.intent, True)
 
 
+@pytest.mark.quick
 async def test_a_permit_for_a_run_with_another_configuration(place: Path) -> None:
     async with two(place) as (north, _):
 

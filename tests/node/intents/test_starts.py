@@ -51,7 +51,6 @@ async def start(
     return await house.ask(lambda client: client.start(form))
 
 
-@pytest.mark.slow
 async def test_partitions_begin_together(place: Path) -> None:
     async with solo(place) as house:
         answer = await asked(house)
@@ -75,6 +74,7 @@ async def test_partitions_begin_together(place: Path) -> None:
         assert [each.start == begun.also[0].start for each in (begun, *begun.also)] == [False, True, True]
 
 
+@pytest.mark.slow
 async def test_members_of_the_first_edition_get_a_start_for_each_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,6 +86,7 @@ async def test_members_of_the_first_edition_get_a_start_for_each_partition(
         assert len({each.start for each in (begun, *begun.also)}) == len(DAYS)
 
 
+@pytest.mark.slow
 async def test_those_before_the_first_that_cannot_begin_are_begun(place: Path) -> None:
     async with solo(place) as house:
         answer = await asked(house)

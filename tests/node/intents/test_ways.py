@@ -156,6 +156,7 @@ async def test_production_is_refused_and_what_is_apart_is_not(autojump: object) 
         assert (unable.outcome, unable.way) == ("refuse", "staged")
 
 
+@pytest.mark.slow
 async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_it(autojump: object) -> None:
     world = world_of(*SERVED, rules=CONFIRMED)
     async with running(world) as nodes:
@@ -164,6 +165,7 @@ async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_
         assert {each.outcome for each in answer.ways} == {"confirm"}
 
 
+@pytest.mark.slow
 async def test_a_purpose_without_ways_is_served_as_ever(autojump: object) -> None:
     world = world_of()
     async with running(world) as nodes:
@@ -256,7 +258,6 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
-@pytest.mark.slow
 async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: object) -> None:
     """It is counted for an alert, which ends when a newer version is made."""
     world = world_of("isolated")

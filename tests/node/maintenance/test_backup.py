@@ -134,7 +134,6 @@ def test_what_was_not_made_so_is_refused_and_leaves_nothing(
     assert [path.name for path in place.iterdir()] == ["hostile"]
 
 
-@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("where", ["{}/elsewhere", "../elsewhere", "tokens/operator", "keys/node.next.pem"])
 def test_settings_of_a_backup_put_no_file_where_they_please(
     made: tuple[Home, Path], place: Path, where: str
@@ -157,7 +156,6 @@ def test_settings_of_a_backup_put_no_file_where_they_please(
     assert (new.path / read_config(new.config).notify_secret_file).read_bytes() == data
 
 
-@pytest.mark.slow
 def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) -> None:
     home = found(place, (NORTH, SOUTH))[NORTH]
     kept = replace(read_config(home.config), store=place / "disk/store")
@@ -238,6 +236,7 @@ def test_an_own_empty_folder_is_filled_without_writing_beside_it(
     comity("config", "check", "--home", place / "new")
 
 
+@pytest.mark.slow
 def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[Home, Path], place: Path) -> None:
     home, file = made
     before = int(time.time())
@@ -300,6 +299,7 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: P
         backups.unpack_backup(made[1], new)
 
 
+@pytest.mark.slow
 def test_a_backup_has_the_requests_of_agents(made: tuple[Home, Path], place: Path) -> None:
     home = Home(shutil.copytree(made[0].path, place / "home"))
     with closing(sqlite3.connect(home.agent_requests)) as requests:

@@ -112,7 +112,7 @@ SETTINGS = [
 ]
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(("old", "new", "key", "problem"), SETTINGS)
 def test_a_mistake_in_the_settings(place: Path, old: str, new: str, key: str, problem: str) -> None:
     file = place / "north/node.toml"
@@ -132,6 +132,7 @@ COALITION = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new", "key", "problem"), COALITION)
 def test_a_mistake_in_the_coalition_file(place: Path, old: str, new: str, key: str, problem: str) -> None:
     file = place / "north/coalition.toml"
@@ -269,6 +270,7 @@ def test_a_class_within_one_that_is_not_there(place: Path) -> None:
     assert f"{file}:{line}: classes[2].within: no class data-stewart; did you mean data-steward?" in said
 
 
+@pytest.mark.slow
 def test_two_nodes_at_one_address_are_warned_of(place: Path) -> None:
     spoil(place / "south/card.toml", "/tcp/4102", "/tcp/4101")
     said = draft(place, place / "next.toml").output

@@ -70,6 +70,7 @@ def contents(path: Path) -> dict[str, tuple[bytes, int, int]]:
 # Without a node
 
 
+@pytest.mark.slow
 def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
     findings = looked(home)
     assert [finding for finding in findings if finding.verdict == "wrong"] == []
@@ -89,7 +90,6 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
     }
 
 
-@pytest.mark.slow
 def test_nothing_is_changed_by_looking(home: Home) -> None:
     with_store = Store(home.store)
     with_store.put(read_coalition(home.coalition).epochs, durable=True)
@@ -101,6 +101,7 @@ def test_nothing_is_changed_by_looking(home: Home) -> None:
     } == everything
 
 
+@pytest.mark.slow
 def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) -> None:
     store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
@@ -115,7 +116,6 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) 
     assert {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()} == before
 
 
-@pytest.mark.slow
 def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> None:
     """As a kill or a full disk leaves it while the log goes into the file. The command would move it away."""
     Store(home.store).close()
@@ -254,7 +254,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
 ]
 
 
-@pytest.mark.mostly_slow(21)
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "plant", "sentence", "command"), FAULTS)
 def test_a_planted_fault_is_found(
     home: Home, check: str, plant: Callable[[Home], object], sentence: str, command: str
@@ -280,6 +280,7 @@ def test_a_member_that_left_is_told(home: Home) -> None:
     assert finding.sentence == f"{SOUTH} is not a member in epoch 0; a member can admit it, with its card"
 
 
+@pytest.mark.slow
 def test_a_certificate_that_ends_soon(home: Home) -> None:
     later = 365 * DAY_S - 10 * DAY_S
     soon, after = (
@@ -327,6 +328,7 @@ def test_variables_that_change_how_connections_send(home: Home) -> None:
     assert (finding.verdict, finding.command) == ("warning", "unset PY_YAMUX_BATCH_THRESHOLD_DIV")
 
 
+@pytest.mark.slow
 def test_a_disk_without_room(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     free = shutil.disk_usage(home.path).free
     monkeypatch.setattr(doctor_machine, "FREE_BYTES_WARN", free * 2)
@@ -375,6 +377,7 @@ def test_a_secret_without_which_the_node_does_not_start(home: Home, setting: str
     assert the(looked(home), "tokens").verdict == "ok"
 
 
+@pytest.mark.slow
 def test_policies_that_name_nobody(place: Path) -> None:
     policy = policy_body(observers=("nobody.example",))
     home = found(place, SOLO, policy=policy)[NORTH]
@@ -397,6 +400,7 @@ def test_assets_for_which_no_policy_is_enforced_are_named(home: Home) -> None:
     assert "*/**" in found.sentence
 
 
+@pytest.mark.slow
 def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
     store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
@@ -410,6 +414,7 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
     assert (finding.verdict, finding.sentence[:24]) == ("warning", "the node is at epoch 3, ")
 
 
+@pytest.mark.slow
 def test_a_socket_that_does_not_answer_as_a_node(home: Home) -> None:
     listener = open_socket(home.socket)
     listener.close()
@@ -530,6 +535,7 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
         assert "it only dials out" in the(findings, "peer").sentence
 
 
+@pytest.mark.slow
 async def test_credentials_and_consents_that_end_or_name_nothing(place: Path) -> None:
     async with inhabited(found(place, SOLO)) as houses:
         house = houses[NORTH]
@@ -586,7 +592,6 @@ def test_a_credential_that_has_ended_is_renewed_with_its_terms(home: Home) -> No
     assert f"--subject automation/main --class data-steward --previous {'ab' * 32}" in finding.command
 
 
-@pytest.mark.slow
 async def test_a_credential_for_a_preview_stands_for_none_of_production(place: Path) -> None:
     async with inhabited(found(place, SOLO)) as houses:
         house = houses[NORTH]

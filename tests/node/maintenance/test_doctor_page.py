@@ -37,7 +37,7 @@ def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
     assert finding(place, page_listen="127.0.0.1:8410")[0] == "ok"
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("status", "body", "said"),
     [

@@ -89,6 +89,7 @@ def test_a_file_is_continued_by_what_a_node_learned(place: Path) -> None:
     assert continued(newer, learned_from(held)) == newer
 
 
+@pytest.mark.slow
 def test_a_draft_that_others_finished_is_a_draft_no_more(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     newer = grown(homes, make_member(place, UNI))
@@ -152,6 +153,7 @@ def test_another_chain_changes_no_home(place: Path) -> None:
     assert home.coalition.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_what_is_new_is_written_once(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     home = homes[SOUTH]

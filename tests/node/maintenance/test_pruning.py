@@ -26,6 +26,8 @@ from older_stores import sql
 from stories import permit_of
 from world import ENGINES, NORTH, SOUTH, START, World
 
+pytestmark = pytest.mark.slow_file
+
 VERSIONS = 5
 ALL = START + 60
 """After everything that is made here."""
@@ -112,7 +114,6 @@ def kinds(past: Past) -> dict[str, int]:
         return {kind: len(store.of_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")}
 
 
-@pytest.mark.slow
 def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> None:
     size = past.file.stat().st_size
     planned = past.prune()
@@ -143,7 +144,6 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
     assert past.plan().records == 0
 
 
-@pytest.mark.slow
 def test_what_newer_records_rest_on_stays(past: Past) -> None:
     assert past.plan(START).records == 0
 
@@ -156,7 +156,6 @@ def test_numbers_go_on_after_the_last_one(past: Past) -> None:
         assert store.own_log_size(past.world.genesis.id, "execution") == size
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("removed", [1, 7])
 def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int) -> None:
     with open_store(past.file) as store:
@@ -175,6 +174,7 @@ def home() -> Iterator[Path]:
         yield found(place, (NORTH, SOUTH))[NORTH].path
 
 
+@pytest.mark.quick
 def test_the_command_says_first_what_it_removes(home: Path) -> None:
     words = ("node", "prune", "--older-than", 365, "--home", home)
     assert "there is no store yet" in comity(*words, status=2).errors

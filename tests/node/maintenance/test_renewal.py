@@ -34,8 +34,6 @@ from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_fo
 from waiting import Wait
 from world import FOUR, NORTH, SOUTH
 
-pytestmark = pytest.mark.slow_file
-
 
 @pytest.fixture
 def homes() -> Iterator[dict[str, Home]]:
@@ -100,7 +98,7 @@ def key_of(letter: bytes) -> PublicKey:
     return SigningKey.from_seed(letter * 32).public
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody(
     homes: dict[str, Home],
 ) -> None:
@@ -118,7 +116,6 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
     assert [each["record"] for each in done["void"]] == [thiefs.id.hex()]
 
 
-@pytest.mark.quick
 def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(
     homes: dict[str, Home],
 ) -> None:
@@ -152,6 +149,7 @@ def finding(home: Home, check: str) -> Any:
     return next(each for each in said["checks"] if each["check"] == check)
 
 
+@pytest.mark.slow
 async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it_and_restart(
     homes: dict[str, Home],
 ) -> None:
@@ -214,6 +212,7 @@ def test_signing_a_credential_again_leaves_a_certified_node_its_key(homes: dict[
     assert load_public(north.keys / "node.pub.json") == before.node_key
 
 
+@pytest.mark.slow
 def test_what_was_signed_again_is_so_once(homes: dict[str, Home]) -> None:
     north = homes[NORTH]
     credential(north, "agent/a1", key_of(b"a"))
@@ -224,6 +223,7 @@ def test_what_was_signed_again_is_so_once(homes: dict[str, Home]) -> None:
         learn(north)
 
 
+@pytest.mark.slow
 def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(homes: dict[str, Home]) -> None:
     north = homes[NORTH]
     held = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
@@ -243,7 +243,6 @@ def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(homes:
     assert credential_body(found[again["record"]]).key == load_public(north.keys / "node.pub.json")
 
 
-@pytest.mark.quick
 def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
     homes: dict[str, Home],
 ) -> None:
@@ -255,7 +254,6 @@ def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
     assert not list(north.keys.glob("*next*"))
 
 
-@pytest.mark.quick
 def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
     north = homes[NORTH]
@@ -271,7 +269,6 @@ def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> N
     assert credential_body(record).previous == genuine.id
 
 
-@pytest.mark.quick
 def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(homes: dict[str, Home]) -> None:
     """An agent's key under a second name would work on for whoever stole it."""
     north = homes[NORTH]
@@ -281,6 +278,7 @@ def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(homes: dict[s
     assert {was.id for was, _ in replaced.revoked} == {each.id for each in both}
 
 
+@pytest.mark.slow
 def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(
     homes: dict[str, Home],
 ) -> None:
@@ -291,6 +289,7 @@ def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(
         replace_key(hand_of(north), "agent/a1", None, key, reason="key_lost")
 
 
+@pytest.mark.slow
 def test_a_key_that_a_draft_names_for_ballots_is_kept_however_often_it_is_renewed_meanwhile() -> None:
     with short_folder() as place:
         homes = found(place, FOUR)

@@ -109,7 +109,7 @@ def test_texts_are_in_plain_words() -> None:
 # Commands
 
 
-@pytest.mark.mostly_slow(8)
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("line", sorted({command for page in every_page() for command in page.commands}))
 def test_every_command_is_one_that_comity_takes(line: str) -> None:
     assert problem_of(line) == ""
@@ -168,5 +168,6 @@ def test_all_codes_are_listed() -> None:
     assert "owner_silent" in comity("cause").output
 
 
+@pytest.mark.slow
 def test_help_shows_an_example() -> None:
     assert "comity cause" in CliRunner().invoke(app, ["cause", "--help"]).output

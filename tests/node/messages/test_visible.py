@@ -51,7 +51,6 @@ SEEN = st.characters(exclude_categories=("C", "Z"), exclude_characters=UNSEEN)
 ANY = st.text(st.one_of(st.characters(), st.sampled_from(UNSEEN)))
 
 
-@pytest.mark.mostly_slow(21)
 @pytest.mark.parametrize("span", [*IGNORABLE, *BLANK])
 def test_what_is_drawn_as_nothing_is_an_escape(span: str) -> None:
     """Two names that look alike would otherwise be two, and a blank one a name."""

@@ -186,6 +186,7 @@ def test_when_a_receiver_wants_to_be_told_again() -> None:
     assert [retry_after_s(each) for each in said] == [7, 0, RETRY_AFTER_S_MAX, 0, 0, 0, 0]
 
 
+@pytest.mark.slow
 async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> None:
     with (
         receiver(prepare=lambda server: secure(server, place, "2001:db8::1")) as mine,
@@ -203,7 +204,6 @@ async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> No
         await told_by(lambda webhook: webhook.put(1), "https://alerts.example", "failed")
 
 
-@pytest.mark.slow
 async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
@@ -224,6 +224,7 @@ async def test_who_refuses_is_not_asked_again(quick: None) -> None:
         assert json.loads(mine.told.get(timeout=DEADLINE_S)[1]) == 2
 
 
+@pytest.mark.slow
 async def test_nobody_is_tried_for_ever(quick: None) -> None:
     with receiver(*[500] * ATTEMPTS_MAX) as mine:
         await told_by(lambda webhook: webhook.put(1), mine.url, "failed")

@@ -70,6 +70,7 @@ async def test_an_own_intent_that_ends_as_the_node_begins(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_partners_intent_that_wanted_an_approval(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes, trio.open_nursery() as nursery:

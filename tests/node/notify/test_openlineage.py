@@ -86,6 +86,7 @@ async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
     assert "Nobody makes lists." in [cause["message"] for cause in said["causes"]]
 
 
+@pytest.mark.quick
 async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Path) -> None:
     with receiver() as endpoint:
         async with inhabited(alone(place, endpoint.url)) as houses:
@@ -180,7 +181,6 @@ def test_a_crossed_input_of_a_preview_is_the_previews() -> None:
     assert {each["name"] for event in got for each in event["inputs"]} == {"preview/pr-1:patients"}
 
 
-@pytest.mark.quick
 async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
     with receiver() as endpoint:
         async with inhabited(alone(place, endpoint.url)) as houses:
@@ -220,8 +220,6 @@ async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) 
                 assert "forbidden" in kind
 
 
-@pytest.mark.quick
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("statuses", [(400,), (403, 403, 403)])
 async def test_a_refused_event_does_not_block_the_others(
     place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch

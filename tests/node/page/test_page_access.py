@@ -311,6 +311,7 @@ async def test_without_a_session_nothing_is_shown(place: Path) -> None:
         assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 401
 
 
+@pytest.mark.slow
 async def test_every_answer_tells_the_browser_what_it_may_do(place: Path) -> None:
     async with pair(place) as houses:
         link = str((await houses[SOUTH].ask(lambda client: client.page_link(), "operator"))["link"])
@@ -392,6 +393,7 @@ async def test_only_what_a_person_signs_is_taken(place: Path) -> None:
 # Settings and the command
 
 
+@pytest.mark.slow
 async def test_the_command_prints_a_link_for_who_may(place: Path) -> None:
     homes = found(place, (NORTH,))
     with_page(homes[NORTH])

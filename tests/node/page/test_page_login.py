@@ -264,6 +264,7 @@ async def test_a_session_outlasts_a_short_failure_of_the_provider_and_no_long_on
         assert SECRET not in str(lines)
 
 
+@pytest.mark.slow
 async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_clock: MockClock) -> None:
     async with desk(small, mock_clock) as here:
         session = await here.log_in()
@@ -279,6 +280,7 @@ async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_cl
             small.takes_codes.set()
 
 
+@pytest.mark.slow
 def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
     held = Sessions(lambda: 0.0, hours=1)
     link, other = held.enter(held.code("operator")), held.admit("ben", 2 * HOUR_S)
@@ -337,6 +339,7 @@ def test_check_and_doctor_ask_the_provider(small: SmallProvider, place: Path) ->
         )
 
 
+@pytest.mark.slow
 def test_a_backup_holds_no_client_secret_and_names_no_other_file_as_one(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
     with_login(home, "https://login.example")

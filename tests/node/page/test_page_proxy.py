@@ -23,6 +23,8 @@ from ports import free_ports
 from proxies import certificate_for, proxy, through
 from world import NORTH
 
+pytestmark = pytest.mark.slow
+
 PAGE = (ROOT / "docs/operate.md").read_text().partition("## Serve the web page")[2].partition("\n## ")[0]
 
 
@@ -32,7 +34,6 @@ def block(language: str) -> str:
     return str(found)
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("browser")
 async def test_an_officer_approves_through_nginx(place: Path, at: Browsers) -> None:
     """Settings, nginx's file and commands are those of the page. Only ports and folders are the test's own."""

@@ -14,7 +14,7 @@ from houses import found, inhabited
 from page_visits import enter, with_page
 from world import NORTH, SOUTH
 
-pytestmark = pytest.mark.xdist_group("browser")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 SAY = """async (cases) => {
   const { sentence } = await import("/files/sentence.js");
@@ -82,7 +82,6 @@ CASES: list[tuple[Any, str]] = [
 ]
 
 
-@pytest.mark.slow
 async def test_the_sentence_is_true_of_every_request(place: Path, at: Browsers) -> None:
     homes = found(place, (NORTH,))
     with_page(homes[NORTH])

@@ -224,6 +224,7 @@ def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
     assert (f"{NORTH} has declined" in told, "zq-new" in told) == (True, False)
 
 
+@pytest.mark.slow
 def test_a_site_is_stricter_and_withdraws(members, table):
     institute, north, south = members
     offer(south, institute, table, visits(east=10))
@@ -279,6 +280,7 @@ def test_an_answer_waits_for_its_officer(members, table):
     assert institute.comity("pool", sql, status=WAITS)["sites"][NORTH] == "waits"
 
 
+@pytest.mark.slow
 def test_a_decline_stands(members):
     institute, north, south = members
     file, sql = offer(north, institute, "checked", visits(east=40)), TOTAL.format("checked")

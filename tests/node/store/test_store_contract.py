@@ -338,6 +338,7 @@ ONCE: dict[str, Once] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ONCE)
 def test_the_first_word_stands(store: Store, kind: str) -> None:
     first, second = say(kind, "yes", subject=[X]), say(kind, "no", subject=[X])

@@ -91,6 +91,7 @@ async def test_a_coalition_of_one_gets_advice_and_no_warning(place):
         assert (await scraped(house.home))["comity_log_unwitnessed_seconds", OF_COALITION] == 0
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_set_back_promises_no_decision(place):
     homes = found(place, (NORTH, SOUTH))
     home = homes[NORTH]

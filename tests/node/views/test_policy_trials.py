@@ -60,6 +60,7 @@ def all_pages(core: CoalitionCore, policy: Policy, since: int = 0) -> list[Decis
     return pages
 
 
+@pytest.mark.slow
 def test_every_decision_is_judged_once_and_a_lost_one_is_named() -> None:
     world = World((NORTH,))
     core = still(world, NORTH)

@@ -98,6 +98,7 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
             assert hint in wrong.value.hint, name
 
 
+@pytest.mark.slow
 async def test_what_was_made_from_an_asset_is_followed_across_organizations(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:

@@ -33,6 +33,8 @@ from command_line import Said, comity
 from houses import RunningHouse, found, inhabited
 from world import NORTH, SOUTH, policy_body
 
+pytestmark = pytest.mark.slow_file
+
 DIGEST = sha256(b"measured").hex()
 CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 
@@ -47,6 +49,7 @@ async def told(house: RunningHouse, what: str, status: int | None = 0) -> Any:
     return (await asked(house, what, "--json", status=status)).json
 
 
+@pytest.mark.quick
 async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
     words = "Nobody makes lists of patients."
     async with solo(place, policy=policy_body(sentences={"never": words})) as house:
@@ -55,6 +58,7 @@ async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
         assert f"because {words} [never] [forbidden_class]" in said
 
 
+@pytest.mark.quick
 async def test_a_run_that_was_answered_with_anothers_intent_shows_it(place: Path) -> None:
     async with solo(place) as house:
         first, second = [await submit(house, step("plain/a", run=run)) for run in ("run-1", "run-2")]
@@ -63,7 +67,6 @@ async def test_a_run_that_was_answered_with_anothers_intent_shows_it(place: Path
         assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
 
 
-@pytest.mark.slow
 async def test_an_asset_names_the_decision_behind_its_newest_actuation(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -95,7 +98,6 @@ async def test_an_asset_is_explained_by_its_part_of_a_decision(place: Path) -> N
         assert "forbidden_class" not in permitted
 
 
-@pytest.mark.slow
 async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,7 +131,6 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
             assert "lineage with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
-@pytest.mark.slow
 async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
     names = {"quasi-identifiers": "Nobody is to be recognised."}
     async with solo(place, policy=policy_body(sentences=names)) as house:
@@ -148,7 +149,6 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
 
-@pytest.mark.slow
 async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -161,7 +161,6 @@ async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
         assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
 
 
-@pytest.mark.slow
 async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -183,7 +182,7 @@ async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> No
                 assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 async def test_the_steps_of_a_run_are_in_order(place: Path) -> None:
     """Each reads what the one before has made, within one second."""
     async with solo(place) as house:
@@ -217,6 +216,7 @@ async def test_what_is_missing_stands_beside_its_code_and_what_to_do(place: Path
         assert "wanted: clinic-north.example/guarded" in text
 
 
+@pytest.mark.quick
 async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> None:
     other = sha256(b"other").hex()
     async with solo(place, publishers=[NORTH]) as house:
@@ -236,7 +236,6 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
             assert message in (await asked(house, answer.intent)).output
 
 
-@pytest.mark.slow
 async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None:
     async with solo(place) as house:
         await equip(house, assets=("other/**",))
@@ -250,6 +249,7 @@ async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None
         assert "comity credential issue" in text
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("still_open", [True, False])
 def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -> None:
     note = {"code": "approval_not_counted", "parameters": {"member": SOUTH, "reason": "expired"}}
@@ -260,7 +260,6 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
     assert ("comity approve" in said.get()) == still_open
 
 
-@pytest.mark.slow
 async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
     async with solo(place) as house:
         answer = await submit(house, step("patients", purpose="survival_study"))
@@ -281,6 +280,7 @@ async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
         assert "no result" not in (await asked(house, "patients")).output
 
 
+@pytest.mark.quick
 async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
@@ -313,7 +313,7 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> Non
         assert failures_of(each, [])
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: Path) -> None:
     async with solo(place) as house:
         outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
@@ -326,7 +326,6 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: 
         assert ": permitted, and written 2" in (await asked(house, answer.intent)).output
 
 
-@pytest.mark.slow
 async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.attestation.machines.records_for_ask.VOTES_WAIT_S", 1.0)
     async with inhabited(found(place, (NORTH, SOUTH)), NORTH) as houses:
@@ -344,7 +343,6 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
         assert "comity node status" in text
 
 
-@pytest.mark.slow
 async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> None:
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         await equip(houses[NORTH])
@@ -357,7 +355,7 @@ async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> N
         assert intent in [each["intent"]["intent"] for each in run["intents"]]
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = NodeClient.why
 
@@ -373,7 +371,6 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         assert f"by 3 votes (quorum 1): {NORTH} execute, 2 not held here" in text
 
 
-@pytest.mark.slow
 async def test_of_several_partitions_one_is_named(place: Path) -> None:
     async with solo(place) as house:
         for key in ("2026-01-01", "2026-01-02"):
@@ -400,6 +397,7 @@ async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
     await house.ask(lambda client: client.actuate(made))
 
 
+@pytest.mark.quick
 async def test_an_asset_that_nobody_asked_for_says_how_to_try(place: Path) -> None:
     async with solo(place) as house:
         text = (await asked(house, "released")).output
@@ -409,6 +407,7 @@ async def test_an_asset_that_nobody_asked_for_says_how_to_try(place: Path) -> No
         assert "comity intent explain --asset released@2026-01-31\n" in of_day
 
 
+@pytest.mark.quick
 async def test_what_is_not_found_names_the_nearest(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
@@ -458,6 +457,7 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
         assert "dry_run: would be refused: the credential of" in text
 
 
+@pytest.mark.quick
 async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None:
     """What it was made from was found wrong; and the credential under which it was made was taken back."""
     async with solo(place) as house:
@@ -482,7 +482,6 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None
             assert [lines.count(mark) for mark in marks] == [1, 1]
 
 
-@pytest.mark.slow
 async def test_nothing_is_changed_by_asking_why(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
@@ -492,7 +491,6 @@ async def test_nothing_is_changed_by_asking_why(place: Path) -> None:
         assert await house.ask(lambda client: client.intents(), "reader") == before
 
 
-@pytest.mark.slow
 async def test_a_refusal_names_the_input_and_the_check_that_caused_it(place: Path) -> None:
     async with solo(place) as house:
         await make(house, await submit(house, step("plain/a")), b"a")
@@ -514,6 +512,7 @@ async def test_a_refusal_names_the_input_and_the_check_that_caused_it(place: Pat
         assert "asset_check row_count" in listed.output
 
 
+@pytest.mark.quick
 async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(place: Path) -> None:
     async with solo(place) as house:
         await released(house)

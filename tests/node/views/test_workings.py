@@ -243,6 +243,7 @@ async def test_vote_that_no_judgement_gives_is_shown_to_differ(autojump_clock: o
         assert shown["classes"] == said["classes"]
 
 
+@pytest.mark.slow
 async def test_another_engines_vote_is_said_to_be_one(autojump_clock: object) -> None:
     async with four() as (world, nodes):
         north = nodes[NORTH]

@@ -74,6 +74,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
         )
 
 
+@pytest.mark.slow
 async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump: object) -> None:
     world = World(FOUR)
     async with running(world) as nodes:

@@ -157,7 +157,7 @@ def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
     assert Extract(tmp_path, stored(frame[["month"]])).rows("SELECT min(month) FROM t") == [("2026-01",)]
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "column",
     [
@@ -183,6 +183,7 @@ def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
     return pd.DataFrame({"x": pd.Categorical(values, order, ordered=True), "name": "Ada"})
 
 
+@pytest.mark.slow
 def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_path: Path) -> None:
     without_name = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
     extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)

@@ -188,7 +188,6 @@ def test_an_alias_is_not_the_column_of_its_name() -> None:
     assert "c" in sources("SELECT c AS a, alias.a FROM t", ["a", "a_1"], {("t",): list(TABLE)})[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sql", ["SELECT S.* FROM t", "FROM t, t AS u"])
 def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
     pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")
@@ -197,6 +196,7 @@ def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
     assert "s" in Sandbox(tmp_path, 256, 1).answer(sql, views)["notes"][-1]["sources"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "wanted"),
     [
@@ -213,6 +213,7 @@ def test_a_plain_statement_has_no_further_sources(
     assert [note["sources"] for note in answer(sql)["notes"]] == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sql", "names"),
     [

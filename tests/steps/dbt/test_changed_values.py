@@ -224,6 +224,7 @@ def term(code: str, **more: Any) -> list[TermForm]:
     return [TermForm(code, {"column": "a", **more})]
 
 
+@pytest.mark.slow
 def test_a_query_with_other_values_at_each_read_loses_no_row(database: Database) -> None:
     rows, withheld = database.build(
         "select random() as a from generate_series(1, 9)", term("coarser", step=5)
@@ -330,6 +331,7 @@ def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]
     assert databases["duckdb"].run("select distinct typeof(x) from built").fetchall() == [("VARCHAR",)]
 
 
+@pytest.mark.slow
 def test_no_function_with_a_key_outlasts_its_model(databases: dict[str, Database]) -> None:
     database = databases["duckdb"]
     database.build("select 'ab' as a", term("pseudonym"))

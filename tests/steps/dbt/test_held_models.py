@@ -201,6 +201,7 @@ def test_an_older_table_may_keep_an_emptied_enum(warehouse: Warehouse) -> None:
     assert warehouse.built().columns == ["id"]
 
 
+@pytest.mark.slow
 def test_a_full_refresh_does_not_rebuild_a_snapshot(warehouse: Warehouse) -> None:
     warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
     assert warehouse.database.execute("from b").fetchall() == [(1, None)]
@@ -219,6 +220,7 @@ def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_ab
         warehouse.build("select 2 as id", Settings("incremental"), permitted="", withheld_above="name")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
 def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
     with pytest.raises(DbtRuntimeError, match="Comity: north/b: column 'id' holds fields of its own"):

@@ -81,7 +81,7 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     return found
 
 
-@pytest.mark.mostly_slow(10)
+@pytest.mark.slow
 @pytest.mark.parametrize("place_in_row", range(10))
 def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: int) -> None:
     entries = [row[place_in_row % len(row)] for row in SPELLINGS]

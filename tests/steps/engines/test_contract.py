@@ -21,6 +21,8 @@ from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from warehouses import warehouse_of
 
+pytestmark = pytest.mark.slow_file
+
 WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
 NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
 PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
@@ -48,6 +50,7 @@ def refusal(*arguments) -> str:
     return raised.value.cause.code
 
 
+@pytest.mark.quick
 def test_each_adapter_that_restricts_is_listed():
     assert {each.dialect for each in all_engines() if each.can_restrict} == set(ENGINES)
 
@@ -81,7 +84,6 @@ def test_a_partition_replaces_its_own_rows(warehouse):
     assert [row[2] for row in warehouse.rows("days")] == [11, 20]
 
 
-@pytest.mark.slow
 def test_hard_names_stay_names(warehouse):
     name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
     with connected(warehouse.connection, "the test") as engine:
@@ -112,6 +114,7 @@ def test_a_digest_binds_each_cell_and_no_order(warehouse):
     assert len(set(digests)) == len(queries) - 1
 
 
+@pytest.mark.quick
 def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
     published(warehouse, "export", PEOPLE, WHOLE)
     for sql, code in {
@@ -170,6 +173,7 @@ def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
     assert warehouse.run("select distinct age from {s}.export") == [("40",)]
 
 
+@pytest.mark.quick
 def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
     chance = ENGINES[warehouse.dialect].chance
@@ -181,7 +185,6 @@ def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     assert len(rows) + found.restricted.rows_withheld == 12 * 12
 
 
-@pytest.mark.slow
 @in_every_engine
 def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
     for number, value in enumerate(ENGINES[warehouse.dialect].nested):
@@ -194,6 +197,7 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
             assert raised.value.cause.code == "column_not_restrictable"
 
 
+@pytest.mark.quick
 @in_every_engine
 def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
     with pytest.raises(EngineFailedError, match=r"(?i)misspelled") as raised:
@@ -201,7 +205,6 @@ def test_a_wrong_statement_is_named_and_asks_for_no_retry(warehouse):
     assert not isinstance(raised.value, EngineUnavailableError)
 
 
-@pytest.mark.slow
 def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
     permit = replace(OBLIGED, obligations=OBLIGED.obligations[:1])
     published(warehouse, "export", PEOPLE, permit)
@@ -218,6 +221,7 @@ def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
     assert warehouse.rows("export") == before
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["date", "timestamp"])
 def test_the_key_of_a_day_a_month_or_a_year_finds_its_rows(warehouse, kind):
     times = (

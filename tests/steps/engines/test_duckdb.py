@@ -27,6 +27,8 @@ from permits import permit_of
 from publishing import only
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 
+pytestmark = pytest.mark.slow_file
+
 ALL = permit_of("t", [], [])
 ONLY_ID = permit_of("t", ["id"], [])
 PSEUDONYMS = permit_of(
@@ -63,7 +65,6 @@ def opens_elsewhere(file):
     )
 
 
-@pytest.mark.slow
 def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
 
@@ -87,7 +88,6 @@ def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp
         assert rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "given", [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)]
 )
@@ -98,6 +98,7 @@ def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
     assert opens_elsewhere(file), kept
 
 
+@pytest.mark.quick
 def test_an_open_transaction_is_refused_and_stays_usable(db):
     db.execute("begin; create table own as select 1")
     with pytest.raises(EngineFailedError, match="open transaction: commit it first"):
@@ -106,7 +107,6 @@ def test_an_open_transaction_is_refused_and_stays_usable(db):
     assert db.execute("show tables").fetchall() == [("own",)]
 
 
-@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
     ("setting", "name", "meant"),
     [
@@ -127,7 +127,6 @@ def test_a_name_means_the_table_that_it_means_in_sql(db, setting, name, meant):
     assert db.execute("select count(*) from duckdb_tables()").fetchall() == [(1,)]
 
 
-@pytest.mark.slow
 def test_a_table_later_in_the_search_path_is_found(db):
     db.execute("create schema a; create schema b; create table b.t (id int); set search_path = 'a,b'")
     write(db, "select 1 as id")
@@ -144,7 +143,6 @@ def test_a_temporary_table_cannot_stand_for_the_table(db):
         write(db, "select 3 as id")
 
 
-@pytest.mark.slow
 def test_keys_and_indexes_stay_and_hold(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
@@ -154,7 +152,6 @@ def test_keys_and_indexes_stay_and_hold(db):
     assert rows(db) == [(1, "b"), (2, "a")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("columns", ["id int, v int", "id int primary key, v int", "id int, rowid int"])
 def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     db.execute(f"create table t ({columns}); insert into t values (1, 7), (2, 5)")
@@ -166,7 +163,6 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     assert rows(db) == [(5, 7), (6, 5)]
 
 
-@pytest.mark.slow
 def test_writers_of_an_empty_table_take_turns(db):
     db.execute("create table t (id bigint)")
     with ThreadPoolExecutor(4) as threads:
@@ -186,7 +182,6 @@ def test_a_table_with_a_trigger_is_refused(db):
         write(db, "select 1 as id")
 
 
-@pytest.mark.slow
 def test_a_read_only_file_is_verified_and_not_written(tmp_path):
     file = str(tmp_path / "clinic.duckdb")
     written = write(lambda: duckdb.connect(file), "select 1 as id")
@@ -202,6 +197,7 @@ def test_two_columns_with_one_name_are_refused(db, second):
         write(db, f"select 'a' as email, 'b' as {second}")
 
 
+@pytest.mark.quick
 def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
     write(db, "select * from (select 1 as id, 'a' as v, 'a' as v)", ONLY_ID, name="listed")
     assert rows(db, "listed") == [(1,)]
@@ -209,7 +205,6 @@ def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
         write(db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
 
 
-@pytest.mark.slow
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     groups = permit_of("t", [], [TermForm("min_group_rows", {"column": "v", "rows": 2})])
     db.execute("create type illness as enum ('a', 'rare')")
@@ -222,6 +217,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     assert "rare" not in str(refused.value)
 
 
+@pytest.mark.quick
 def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
     with pytest.raises(UnwritableError, match="lists values"):
@@ -230,7 +226,6 @@ def test_the_labels_of_a_withheld_column_count_as_its_values(db):
         require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "text"),
     [
@@ -257,6 +252,7 @@ def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
     assert "COLLATE" not in str(db.execute("select sql from duckdb_tables()").fetchall())
 
 
+@pytest.mark.quick
 def test_a_collation_hides_no_value_from_a_check(db):
     db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
     assert sorted(each for part in DuckDB(db).distinct("t", "v") for each in part.to_pylist()) == [
@@ -272,7 +268,6 @@ def test_a_time_with_a_zone_counts_in_utc(db):
     assert rows(db) == [(2020,)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value", ["2.25", "timestamptz '2020-12-31 23:00:00+00'"])
 def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, value):
     write(db, "select 'a' as v", PSEUDONYMS)
@@ -283,7 +278,6 @@ def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, valu
     assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
 
 
-@pytest.mark.slow
 def test_each_difference_changes_the_digest(db):
     pairs = [
         "'a', 'b'",
@@ -317,7 +311,6 @@ def test_each_difference_changes_the_digest(db):
     assert len({digest(db, each) for each in queries}) == len(queries)
 
 
-@pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize(
     "setting",
     [
@@ -339,7 +332,6 @@ def test_neither_the_order_of_rows_nor_a_setting_changes_the_digest(db, setting)
     assert rows(db, "(select name, value from duckdb_settings())") == settings
 
 
-@pytest.mark.slow
 def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
     """There are several passes, threads and equal rows."""
     count, kinds = 600_000, 50_000
@@ -362,6 +354,7 @@ def test_a_project_may_lock_its_settings(db):
     assert write(db, "select now() as v").rows == 1
 
 
+@pytest.mark.quick
 def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
     with duckdb.connect(tmp_path / "written.duckdb") as connection:
         connection.execute("create table made as select json('{}') as id")

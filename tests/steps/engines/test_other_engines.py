@@ -49,6 +49,7 @@ def sqlite(request, tmp_path):
     return Warehouse("sqlite3", lambda: closing(sqlite3.connect(file, **options)), "main")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sqlite", ["driver"], indirect=True)
 def test_only_an_unrestricted_query_is_published(sqlite):
     patients = comity.Asset("patients", table=sqlite.table("patients"))

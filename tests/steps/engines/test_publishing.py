@@ -14,6 +14,8 @@ from permits import permit_of
 from publishing import only, pseudonyms, refusal, written
 from warehouses import in_engines, warehouse_of
 
+pytestmark = pytest.mark.slow_file
+
 OLD = [(1, "ada@mail.example")]
 NEW = "select 2 as id, 'bo@mail.example' as email"
 
@@ -29,7 +31,6 @@ def warehouse(request):
     return made
 
 
-@pytest.mark.slow
 def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
@@ -47,7 +48,6 @@ def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
     assert warehouse.rows("t") == OLD
 
 
-@pytest.mark.slow
 def test_a_statement_that_writes_does_not_run(warehouse):
     delete = "delete from {s}.other"
     for sql in (
@@ -88,6 +88,7 @@ def test_a_query_may_have_comments_and_signs_of_parameters(warehouse):
     assert warehouse.rows("t") == [(2, "bo@mail.example")]
 
 
+@pytest.mark.quick
 def test_names_stay_names(warehouse):
     odd = "A.b \"c\" 'd' \\ %s :x; --"
     quoted, name = '"' + odd.replace('"', '""') + '"', (warehouse.schema + odd, odd)
@@ -97,7 +98,6 @@ def test_names_stay_names(warehouse):
     assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
 
 
-@pytest.mark.slow
 def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     fails = "from {s}.t where cast(email as integer) = 1"
     for columns, message in {
@@ -112,6 +112,7 @@ def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     assert warehouse.rows("t") == OLD
 
 
+@pytest.mark.quick
 def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     assert "it is a view" in refusal(warehouse, NEW, name="seen")
@@ -119,7 +120,6 @@ def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
     assert "child points at it" in refusal(warehouse, NEW)
 
 
-@pytest.mark.slow
 def test_partitions_replace_their_own_rows(warehouse):
     def write(number, keys, rows):
         given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
@@ -135,7 +135,6 @@ def test_partitions_replace_their_own_rows(warehouse):
     assert "tells partitions apart" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
 
 
-@pytest.mark.slow
 def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
     for number, ward in enumerate("aba"):
         sql = f"select {number} as n, '{ward}' as ward, 'ada' as email"
@@ -143,7 +142,6 @@ def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
     assert [row[:2] for row in warehouse.rows("wards")] == [(1, "b"), (2, "a")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "zone"), [("timestamp", ""), ("timestamptz", " America/New_York")])
 def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zone):
     def write(day, *times):
@@ -160,6 +158,7 @@ def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zo
         write(8, "09 00:00:00")
 
 
+@pytest.mark.quick
 def test_a_broken_constraint_is_named_without_its_values(warehouse):
     sql = f"{NEW} union all {NEW} union all select 3, null"
     for number, constraint in enumerate(("unique", "check (length(email) < 3)", "not null")):
@@ -170,7 +169,6 @@ def test_a_broken_constraint_is_named_without_its_values(warehouse):
         assert "mail.example" not in str(caught.value)
 
 
-@pytest.mark.slow
 def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
     permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "ward", "rows": 2})])
     warehouse.run("create table {s}.weeks (week text, ward text)")

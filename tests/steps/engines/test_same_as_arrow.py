@@ -215,6 +215,7 @@ RARE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RARE)
 def test_cases_that_chance_seldom_finds(warehouse, case):
     columns, terms = RARE[case]

@@ -16,6 +16,8 @@ from comity.steps.evidence import code_files as walk
 from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.measurement import measure_code
 
+pytestmark = pytest.mark.slow_file
+
 CODE = (
     "definitions.py",
     "01_ingest/load.py",
@@ -57,7 +59,6 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return listed
 
 
-@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_more_data_cost_no_more_reads_and_hide_no_code(
     tmp_path: Path, reads: list[object], layout: str
@@ -72,6 +73,7 @@ def test_more_data_cost_no_more_reads_and_hide_no_code(
     assert counts[1] <= counts[0] < (25 if "home" in layout else 150)
 
 
+@pytest.mark.quick
 def test_a_folder_is_listed_again_only_if_it_has_changed(
     tmp_path: Path, reads: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,7 +99,6 @@ def test_many_folders_with_code_are_all_read(tmp_path: Path) -> None:
     assert sorted(code_files(tmp_path, ())) == sorted(names)
 
 
-@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("change", ["edited", "added", "removed"])
 def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) -> None:
     write(tmp_path, CODE)
@@ -112,7 +113,6 @@ def test_a_change_of_code_beside_data_is_noticed(tmp_path: Path, change: str) ->
     assert code.changed() == name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["home is the project", "names"])
 def test_a_loaded_module_counts_even_among_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str

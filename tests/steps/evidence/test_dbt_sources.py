@@ -70,7 +70,7 @@ def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
     return {name: sources.lists(name) for name in MODELS.split()}
 
 
-@pytest.mark.mostly_slow(16)
+@pytest.mark.mostly_slow(18)
 @pytest.mark.parametrize(
     ("file", "old", "new", "changed"),
     [

@@ -191,7 +191,7 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
     return of_run
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("change", ["none", "edited", "installed", "removed", "old", "damaged"])
 def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_changed(
     files: dict[str, Path],
@@ -214,6 +214,7 @@ def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_change
     assert (of_step == step_of_a_run) == (change in ("none", "old", "damaged"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("step_of_a_run")
 def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_loads_it(
     files: dict[str, Path],

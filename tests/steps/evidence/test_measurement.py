@@ -66,6 +66,7 @@ def test_the_example_of_the_spec_is_right(tmp_path: Path) -> None:
     assert hashlib.sha256(bytes.fromhex(spelled)).hexdigest() == found.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["content", "name", "more", "less"])
 def test_any_change_of_code_changes_the_measurement(tmp_path: Path, change: str) -> None:
     root = project(tmp_path)
@@ -103,6 +104,7 @@ def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = loaded / "definitions_of_it.py"
     found = measure_code(loaded, main=main)
@@ -126,6 +128,7 @@ def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.Monk
     assert found.changed(ran=True) == "steps/curves.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("said", "counts"),
     [

@@ -168,6 +168,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_forked_after_an_edit_still_has_the_old_module(tmp_path):
     write(tmp_path, {"zq_operator.py": OPERATOR, "zq_plugin.py": PLUGIN, "main.py": SCHEDULER})
     ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True)

@@ -180,7 +180,6 @@ def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", [("return", "_ ="), ("LEAST = 5", "LEAST = 1")])
 def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any, change) -> None:
     text = STEPS["ward_counts.py"] + "LEAST = 5\n"
@@ -195,7 +194,7 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
     assert [form.sources for form in node.steps] == [None]
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(13)
 @pytest.mark.parametrize(
     ("file", "added", "counts"),
     [

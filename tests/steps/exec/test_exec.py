@@ -26,7 +26,7 @@ from exec_runs import INTENT, PATIENTS, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
 from houses import environment
 
-pytestmark = pytest.mark.slow_file
+pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("exec")]
 
 COLUMNS = ["time", "sex"]
 
@@ -134,7 +134,6 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
-@pytest.mark.quick
 def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: Bench) -> None:
     text = INTENT.replace('format = "csv"', 'format = "file"\nmedia_type = "application/pdf"')
     bench.intent.write_text(text)
@@ -196,7 +195,6 @@ def test_another_organizations_asset_is_refused_before_anything_runs(
     assert (node.calls, bench.released.exists()) == ([], False)
 
 
-@pytest.mark.quick
 def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: Bench) -> None:
     node.governs("*/patients")
     bench.intent.write_text(INTENT.replace('asset = "released"', f'asset = "{MEMBER}/released"'))
@@ -549,6 +547,7 @@ def test_a_hostile_plan_is_a_plan_or_an_error_of_ours(values: dict[str, Any]) ->
         assert "\0" not in str(path)
 
 
+@pytest.mark.quick
 @example("step = 1\n\u00a0".encode())
 @example(b"step = 1\n\r")
 @given(

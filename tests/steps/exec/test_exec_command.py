@@ -126,7 +126,6 @@ print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """Runs a command in a process of its own."""
 
 
-@pytest.mark.slow
 def test_children_that_were_there_before_are_none_of_the_commands(tmp_path: Path) -> None:
     """As the `tee` of a script that begins with `exec > >(tee FILE)` and ends with `exec comity exec`."""
     end = tmp_path / "end"
@@ -174,7 +173,6 @@ def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.M
     assert done == process_command.CommandExit(3)
 
 
-@pytest.mark.slow
 def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() -> None:
     ignores = (
         "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "

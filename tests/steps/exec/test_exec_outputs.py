@@ -13,8 +13,6 @@ from comity.node.client import StartAnswer, StartForm, TermForm
 from exec_runs import INTENT, Bench
 from fake_node import MEMBER, Decide, FakeNode, Refusal, execute, restricted, ungoverned
 
-pytestmark = pytest.mark.slow_file
-
 THREE = "".join(
     f'\n[outputs.{name}]\nasset = "{name}"\nfile = "own/{name}.csv"\nformat = "csv"\n'
     for name in ("released", "second", "third")
@@ -33,6 +31,7 @@ def making_three(bench: Bench, second: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "planted",
     [
@@ -60,6 +59,7 @@ def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
     ]
 
 
+@pytest.mark.slow
 def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
     node: FakeNode, bench: Bench
 ) -> None:
@@ -78,6 +78,7 @@ def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
     assert starts == ["released", "second", "second", "third"]
 
 
+@pytest.mark.slow
 def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,7 +103,7 @@ def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
     assert any(each.name.startswith("second.csv.") for each in bench.left_over()), "it may be recorded"
 
 
-@pytest.mark.quick
+@pytest.mark.slow
 def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNode, bench: Bench) -> None:
     in_the_way = str(bench.own / "second.csv" / "in the way")
     making_three(bench, f"open(p, 'w').write('n\\n2\\n'); os.makedirs({in_the_way!r})")
@@ -117,6 +118,7 @@ def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNod
     assert done.json["outputs"]["third"]["became"] == "promoted"
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("name", ["second.csv", "second.csv.comity"])
 def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
     node: FakeNode, bench: Bench, name: str
@@ -129,6 +131,7 @@ def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
     assert node.calls == []
 
 
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("leads_to", ["", "pipe", "/proc/self/fd/1"])
 def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
     node: FakeNode, bench: Bench, leads_to: str
@@ -145,6 +148,7 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
     assert second.lstat().st_ino == before
 
 
+@pytest.mark.slow
 def test_code_that_is_gone_when_the_command_ends_is_no_longer_what_was_asked_with(
     node: FakeNode, bench: Bench
 ) -> None:
@@ -155,6 +159,7 @@ def test_code_that_is_gone_when_the_command_ends_is_no_longer_what_was_asked_wit
     assert len(node.discards) == 1
 
 
+@pytest.mark.slow
 def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: Bench) -> None:
     """R's `write.table` writes the names of rows so."""
     node.otherwise = restricted(["time"])
@@ -166,6 +171,7 @@ def test_cells_beyond_the_header_are_not_promoted(node: FakeNode, bench: Bench) 
     assert (node.actuations, len(node.discards), bench.released.exists()) == ([], 1, False)
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("sites", [("007", "7", "7.0"), ("", "", "")])
 def test_a_sample_has_the_groups_of_what_the_command_wrote(
     node: FakeNode, bench: Bench, sites: tuple[str, ...]

@@ -13,6 +13,8 @@ from comity.node.client import VerificationForm
 from exec_runs import Bench, Done
 from houses import RunningHouse
 
+pytestmark = pytest.mark.slow
+
 INTENT = """
 step = "{asset}"
 purpose = "survival_study"
@@ -38,7 +40,6 @@ async def fail(house: RunningHouse, version: str) -> None:
     assert (await house.ask(lambda client: client.verify_version(form), "operator")).counts
 
 
-@pytest.mark.slow
 async def test_a_version_that_was_found_wrong_gives_way(place: Path) -> None:
     """Nobody reads in between, and the store keeps one version before: that has to be the one that stands."""
     async with solo(place) as house:

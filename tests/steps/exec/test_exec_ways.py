@@ -20,6 +20,8 @@ from exec_runs import Bench, Done
 from houses import RunningHouse, environment
 from world import policy_body
 
+pytestmark = pytest.mark.slow
+
 INTENT = """
 step = "{asset}"
 purpose = "{purpose}"
@@ -79,7 +81,6 @@ def became(done: Done) -> Any:
     return report["way"], report["outputs"]["made"]["became"]
 
 
-@pytest.mark.slow
 async def test_a_process_works_in_every_way(place: Path) -> None:
     async with solo(place, policy=policy_body(purposes=PURPOSES)) as house:
         here = await tried(place, house)
@@ -102,7 +103,6 @@ async def test_a_process_works_in_every_way(place: Path) -> None:
         assert here.bench.left_over() == []
 
 
-@pytest.mark.slow
 async def test_a_process_in_a_preview_leaves_production_as_it_was(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,7 +139,6 @@ async def test_a_process_in_a_preview_leaves_production_as_it_was(
         }
 
 
-@pytest.mark.slow
 async def test_what_cannot_be_done_in_a_way_is_done_in_another_or_says_so(place: Path) -> None:
     async with solo(place, policy=policy_body(purposes=PURPOSES)) as house:
         here = await tried(place, house)

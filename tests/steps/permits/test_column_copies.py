@@ -169,6 +169,7 @@ def test_a_column_without_the_class_excuses_only_its_own_values():
     assert not compared(staff, PEOPLE, staff)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "remark"),
     [("email", "P7@mail.example"), ("email", "Write to <p7@mail.example>."), ("mobile", PEOPLE.mobile[3])],
@@ -197,6 +198,7 @@ LAZY = {
 }
 
 
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("kind", KINDS | LAZY)
 def test_each_kind_of_table_is_compared_and_no_lazy_input_is_read(kind):
     table = (KINDS | LAZY)[kind](SOME[["email"]].reset_index(drop=True))
@@ -295,6 +297,7 @@ def test_evenly_spread_values_in_another_order_are_no_copy():
     assert compared(column(others), pd.DataFrame({"age": ages})) == {("age", "doubtful")}
 
 
+@pytest.mark.slow
 def test_addresses_as_names_of_columns_are_refused_without_a_value():
     wide = (
         SOME.pivot_table(columns="email", index="sex", values=values) for values in ("age", ["age", "year"])

@@ -108,7 +108,7 @@ def run_on_extremes(database, plan):
     database.execute(f"SELECT {items} FROM extremes WHERE {plan.where or 'true'}").fetchall()
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(16)
 @pytest.mark.parametrize("sql", QUESTIONS)
 def test_a_question_gives_what_duckdb_gives_and_fails_for_no_value(database, sql):
     question = compile_question(sql, [replace(VISITS, zeros=True)])

@@ -23,6 +23,8 @@ from comity.protocol.pooling.merging import pool_answers, quotient
 from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import VISITS, made_up_visits, open_site
 
+pytestmark = pytest.mark.slow
+
 LEAST = 5
 FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
@@ -55,7 +57,6 @@ def by_group(database: Any, groups: list[str], where: str, aggregate: str) -> di
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=FURTHER), 1])
 def test_pooled_figures_equal_those_of_duckdb(tmp_path: Path, seed: int) -> None:
     chance, numbers = random.Random(seed), np.random.default_rng(seed)
@@ -207,7 +208,6 @@ def analyst_finds(path: Path, seed: int, *, let_go: bool) -> list[str]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=FURTHER)])
 def test_no_two_answers_give_a_figure_of_few_persons(tmp_path: Path, seed: int) -> None:
     assert analyst_finds(tmp_path / "memory", seed, let_go=False) == []
@@ -254,7 +254,6 @@ def ordinary_fates(folder: Path, seed: int) -> list[tuple[int, str]]:
     return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == 3]
 
 
-@pytest.mark.slow
 def test_thirty_ordinary_questions_are_mostly_exact(tmp_path: Path) -> None:
     fates = Counter(fate for _, fate in ordinary_fates(tmp_path, 0))
     assert fates["exact"] >= 0.9 * fates.total() > 400, fates

@@ -95,7 +95,6 @@ def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
     assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "48 to 51"]
 
 
-@pytest.mark.slow
 def test_missing_ids_are_not_persons(site: Site) -> None:
     site.offer(people(id=["a", "b", "c", "d", None, "", "NA", " ", *map(str, range(96))]), TERMS)
     assert (site.table.rows, site.table.persons) == (104, 100)
@@ -221,6 +220,7 @@ def test_the_same_rows_give_the_same_answer_from_csv_and_in_any_order(site: Site
     assert " to " in site.ask(ROWS, "admitted > DATE '2020-01-08'")[0]
 
 
+@pytest.mark.slow
 def test_withdrawals_corrections_and_mappings_conflict(site: Site) -> None:
     site.offer(people(x=range(104)), TERMS)
     assert site.ask("count(*), sum(x)") == ["104", "5356/104"]
@@ -279,7 +279,7 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
         assert Memory.open(copy, KEY) is None
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 2])
 def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)

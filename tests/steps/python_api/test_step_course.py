@@ -24,7 +24,11 @@ from lineage_events import checked, names
 from scripted import NAMES, copy, files, make, patients
 from studies import NORTH, officer
 
-pytestmark = [pytest.mark.xdist_group("step_course"), pytest.mark.usefixtures("clinic")]
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.xdist_group("step_course"),
+    pytest.mark.usefixtures("clinic"),
+]
 
 
 def caught(kind, work, *arguments, **options):
@@ -38,7 +42,6 @@ def caught(kind, work, *arguments, **options):
     return passed
 
 
-@pytest.mark.slow
 def test_a_version_says_what_its_record_says(clinic, caplog):
     step = copy("patients", "released", revision="abc123")
     shown = clinic.node.version("released")
@@ -52,7 +55,6 @@ def test_a_version_says_what_its_record_says(clinic, caplog):
 # Decisions
 
 
-@pytest.mark.slow
 def test_a_deferred_script_goes_on_after_its_approval(clinic):
     deferred = caught(comity.StepDeferred, copy, "patients", "own/approved", wait_max_s=1)
     assert [need.code for need in deferred.needs] == ["approval"]
@@ -75,13 +77,13 @@ def test_the_block_of_a_refused_step_does_not_run(outputs):
     assert refused.causes[0].in_words() in str(refused)
 
 
+@pytest.mark.quick
 def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
     caught(comity.InputMissing, copy, "own/never_made", "released")
     caught(comity.InputMissing, copy, "patients", "released", store="elsewhere")
     caught(comity.NodeUnavailable, make, "free", home=tmp_path)
 
 
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
 )
@@ -95,6 +97,7 @@ def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
     assert caught(getattr(comity, kind), work).retryable
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("number", [errno.ESTALE, errno.EACCES])
 def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, number):
     def fail(*_, **__):
@@ -108,6 +111,7 @@ def test_an_outage_of_the_disk_is_retryable_and_a_denial_is_not(monkeypatch, num
     assert caught(comity.WriteRefused, work).retryable == (number == errno.ESTALE)
 
 
+@pytest.mark.quick
 def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
     issued = clinic.node.comity("worker", "issue", "scripts", "--asset", "released", "--asset", "patients")
     monkeypatch.delenv("COMITY_HOME")
@@ -120,7 +124,6 @@ def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
 # Blocks that fail
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
     before = make("own/kept", store=store).versions[0].record
@@ -138,7 +141,6 @@ def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
         assert step.read("own/kept").equals(patients())
 
 
-@pytest.mark.slow
 def test_a_killed_block_records_nothing_and_the_next_step_deletes_what_it_staged(clinic):
     before = copy("patients", "released").versions[0].record
     program = """
@@ -159,7 +161,6 @@ with comity.step(inputs=["patients"], outputs=["released"]) as step:
     assert not staged & files().keys()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("second", ["staged", "saved"])
 def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second):
     before = copy("patients", "out/first").versions[0].record
@@ -178,6 +179,7 @@ def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second)
     assert (clinic.node.version("out/first")["actuation"], files()) == (before, held)
 
 
+@pytest.mark.quick
 def test_the_error_of_a_block_says_that_a_column_was_withheld():
     copy("patients", "released")
     with pytest.raises(KeyError) as raised, comity.step(inputs=["released"], outputs=["out/next"]) as step:
@@ -185,6 +187,7 @@ def test_the_error_of_a_block_says_that_a_column_was_withheld():
     assert "name" in raised.value.__notes__[0]
 
 
+@pytest.mark.quick
 def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
     with comity.step(outputs=["own/twice", "own/unwritten"]) as step:
         step.write("own/twice", patients())
@@ -197,6 +200,7 @@ def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
 # Inputs
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("use", ["read", "not read", "read, and the refusal is caught"])
 def test_a_tampered_input_gets_into_no_record(use):
@@ -215,7 +219,6 @@ def test_a_tampered_input_gets_into_no_record(use):
     assert not Path("data/released.parquet").exists()
 
 
-@pytest.mark.slow
 def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(clinic):
     read = clinic.node.version("patients")["actuation"]
     with comity.step(inputs=["patients"], outputs=["released"]) as step:
@@ -228,7 +231,6 @@ def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(cl
     assert (read in lineage, newer in lineage) == (True, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_an_output_can_be_an_input_of_its_own_step(store):
     make("own/log", store=store)
@@ -239,6 +241,7 @@ def test_an_output_can_be_an_input_of_its_own_step(store):
         assert step.versions[0].rows == rows
 
 
+@pytest.mark.quick
 def test_a_step_without_outputs_verifies_what_it_reads():
     with comity.step(inputs=["patients"]) as step:
         assert step.read("patients").equals(patients())
@@ -251,7 +254,6 @@ def test_a_step_without_outputs_verifies_what_it_reads():
 # Orchestrators
 
 
-@pytest.mark.slow
 def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clinic):
     def task(rows):
         names = {"job": "my dag.v2", "run": "manual__2026-01-01T00:00:00.123+00:00"}
@@ -270,7 +272,6 @@ def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clini
     assert clinic.node.version("released")["actuation"] == made[-1].record
 
 
-@pytest.mark.slow
 def test_steps_run_in_threads():
     def work(number):
         asset = comity.Asset(f"out/t{number}", store="data" if number % 2 else "study.duckdb")
@@ -287,7 +288,6 @@ def open_as(descriptor):
         return ""
 
 
-@pytest.mark.slow
 def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough):
     took = []
     for _ in range(200 if thorough else 12):
@@ -302,6 +302,7 @@ def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough)
 # Assets for which no policy is enforced
 
 
+@pytest.mark.quick
 def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
     step = make("free")
     assert (step.outcome, step.intent, step.versions) == ("ungoverned", "", [])
@@ -309,7 +310,7 @@ def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
     assert copy("free", "own/from_free").versions[0].columns == ("name", "days")
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
     with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
         step.write("released", step.read("patients"))
@@ -333,7 +334,6 @@ def test_an_observed_asset_is_written_whole_and_reported(clinic):
 # Previews and ways
 
 
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("named_by", ["variable", "option"])
 def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by):
     clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
@@ -370,7 +370,6 @@ def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
 # Looking back
 
 
-@pytest.mark.slow
 def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     run = str(uuid.uuid4())
     step = copy("patients", "out/told", job="told", run=run)
@@ -390,7 +389,6 @@ def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     assert "dagster" not in text.replace("a Dagster project can also", "").lower()
 
 
-@pytest.mark.slow
 def test_openlineage_gets_the_events_of_a_step(clinic):
     copy("patients", "out/posted", job="posted")
     events = []
@@ -426,7 +424,6 @@ def edit(module):
         file.write("# edited\n")
 
 
-@pytest.mark.slow
 def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
     module.work()
     edit(module)
@@ -435,11 +432,13 @@ def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
     assert importlib.reload(module).work().versions
 
 
+@pytest.mark.quick
 def test_code_that_is_edited_during_the_block_makes_nothing(module):
     assert caught(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
     assert not Path("data/own/edited.parquet").exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
 @pytest.mark.mostly_slow(3)
 def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
@@ -460,6 +459,7 @@ def inside(work, **options):
     return step
 
 
+@pytest.mark.quick
 def test_wrong_options_say_what_is_wrong():
     asset, one_file = comity.Asset, {"file": "out.csv"}
     wrong = [

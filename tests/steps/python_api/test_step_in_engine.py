@@ -24,6 +24,7 @@ def clinic():
         yield node, warehouse, patients
 
 
+@pytest.mark.slow
 def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
     node, warehouse, patients = clinic
     table = warehouse.table("wards", partition_column="ward")
@@ -43,7 +44,6 @@ def test_each_partition_replaces_its_rows_and_is_read_alone(clinic):
             block.read("out/wards")
 
 
-@pytest.mark.slow
 def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
     node, warehouse, patients = clinic
     export = comity.Asset("out/export", table=warehouse.table("export"))
@@ -80,6 +80,7 @@ def write(node, asset, value, **options):
         block.write(asset.name, value)
 
 
+@pytest.mark.slow
 def test_an_undeclared_table_is_refused_if_it_is_governed_and_else_gets_a_warning(clinic, caplog):
     node, warehouse, patients = clinic
     (connection := warehouse.connection()).execute(

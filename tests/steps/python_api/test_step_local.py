@@ -20,6 +20,7 @@ from scripted import NAMES, NO_NAMES, POLICY, copy, files, make, patients
 from studies import BASE
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.xdist_group("step_local"),
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
 ]
@@ -46,7 +47,6 @@ def here(project):
     return {"code_root": project}
 
 
-@pytest.mark.slow
 def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project, here):
     held, saved = files(), []
     places = [{}, {"store": "study.duckdb"}, {"file": "out.csv"}, {"load": patients, "save": saved.append}]
@@ -59,7 +59,6 @@ def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project
     assert NAMES[0].encode() not in (local_node_for(project).data / "released").read_bytes()
 
 
-@pytest.mark.slow
 def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
     patients().to_csv(tmp_path / "written.csv", index=False)
     for table in (comity.WrittenFile(tmp_path / "written.csv"), pl.from_pandas(patients()).lazy()):
@@ -67,7 +66,6 @@ def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
         assert copy("own/taken", "own/next", **here).versions[0].rows == 3
 
 
-@pytest.mark.slow
 def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
     patients().to_parquet(tmp_path / "real.parquet")
     assert copy(comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here).versions
@@ -79,7 +77,6 @@ def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, 
     assert copy("south.example/released", "own/next", **here).versions[0].rows == 1
 
 
-@pytest.mark.slow
 def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, caplog):
     rule = '@id("read") @mode("defer") @reason("unread") @needs("code_review") forbid(principal, action, resource);'
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
@@ -94,6 +91,7 @@ def test_a_tampered_result_is_not_unpickled(project, here):
         copy("patients", "released", **here)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("partition", ["", "a"])
 @pytest.mark.mostly_slow(2)
 def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partition):

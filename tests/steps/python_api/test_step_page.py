@@ -4,11 +4,13 @@ import re
 from types import SimpleNamespace
 
 import pandas as pd
+import pytest
 
 import comity
 from scripted import blocks, clinic_of_the_page
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_page_run_as_printed(capsys, monkeypatch, tmp_path):
     script, elsewhere, errors, *tasks = blocks("python")
     monkeypatch.chdir(tmp_path)

@@ -20,6 +20,7 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from scripted import NAMES, copy, files, make, patients
 
 pytestmark = [
+    pytest.mark.slow_file,
     pytest.mark.xdist_group("step_tables"),
     pytest.mark.usefixtures("clinic"),
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
@@ -48,7 +49,6 @@ def read(asset, kind=pd.DataFrame):
         return step.read(getattr(asset, "name", asset), kind)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
     asset = placed("released", place)
@@ -62,6 +62,7 @@ def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
     assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ["released", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 @pytest.mark.mostly_slow(2)
@@ -74,6 +75,8 @@ def test_a_written_file_is_taken_when_it_is_written(place, name):
     assert read(asset).to_dict("list") == DAYS
 
 
+@pytest.mark.quick
+@pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_a_written_file_brings_no_withheld_column_along(place):
     def work():
@@ -91,7 +94,6 @@ def test_a_written_file_brings_no_withheld_column_along(place):
     assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
 
 
-@pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("name", ["own/counts", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, name):
@@ -102,6 +104,7 @@ def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, 
     assert read(asset).to_dict("list") == {"days": [5, 6, 7]}
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
@@ -126,7 +129,6 @@ def test_rows_that_the_permit_leaves_out_are_counted():
 # Declarations
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_declarations_decide_which_columns_stay(place):
     def kept(**declared):
@@ -141,6 +143,7 @@ def test_declarations_decide_which_columns_stay(place):
     assert kept(columns=["name", "score"]) == ("score",)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("place", ["files", "saved"])
 def test_a_decision_about_a_subject_is_found(clinic, place):
     make(placed(f"own/triage_{place}", place, subject="name"))
@@ -165,7 +168,6 @@ def in_sql(name, database, mode, spelled=str):
     )
 
 
-@pytest.mark.slow
 def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
     asset = in_sql("out/appended", warehouse, "append")
     assert [copy("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
@@ -175,6 +177,7 @@ def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
         read(asset)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("spelled", [str, str.upper])
 def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
     asset = in_sql("out/older", warehouse, "append", spelled)
@@ -185,7 +188,6 @@ def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
         read(asset)
 
 
-@pytest.mark.slow
 def test_names_in_capitals_keep_their_classes(warehouse):
     asset = in_sql("own/capitals", warehouse, "replace", str.upper)
     copy("patients", asset)
@@ -193,7 +195,6 @@ def test_names_in_capitals_keep_their_classes(warehouse):
     assert copy("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ["name", "days"]])
 def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
@@ -202,7 +203,8 @@ def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     assert copy(asset, "released").versions[0].columns == ("days",)
 
 
-@pytest.mark.slow
+@pytest.mark.quick
+@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize("mode", ["append", "replace"])
 def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, tmp_path, mode):
     name = f"own/by_{mode}"
@@ -237,6 +239,7 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
     )
 
 
+@pytest.mark.quick
 @pytest.mark.mostly_slow(3)
 @pytest.mark.parametrize(
     "notes", [{"sources": {"n": ["nmae"]}}, {"sources": {"nn": ["name"]}}, {"classes": {"nn": "identifier"}}]
@@ -253,6 +256,7 @@ def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
     assert files() == before
 
 
+@pytest.mark.quick
 def test_an_output_does_not_replace_the_file_of_another_asset():
     before = files()
     with pytest.raises(comity.ConfigError, match=r"this file is \S+/patients, according to the records"):
@@ -266,13 +270,13 @@ def test_a_written_csv_file_goes_into_a_store_of_parquet():
     assert pd.read_parquet("data/own/from_csv.parquet").to_dict("list") == {"days": ["3"]}
 
 
+@pytest.mark.quick
 def test_an_exit_from_the_block_says_that_nothing_is_recorded(caplog, tmp_path):
     with pytest.raises(SystemExit), comity.step(outputs=["own/left"], code_root=tmp_path):
         raise SystemExit(0)
     assert "was left by an exit, so nothing is recorded" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_query_that_load_returns_is_executed_once():
     """Otherwise the block could get other rows than were verified."""
     runs = []
@@ -313,7 +317,6 @@ def managers():
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "partition"),
     [
@@ -350,7 +353,6 @@ def fields(value, path=""):
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
-@pytest.mark.slow
 def test_the_records_are_those_of_dagster(clinic, store):
     def recorded():
         version = clinic.node.version("released")
@@ -376,7 +378,6 @@ def test_partitions_are_written_one_by_one_and_read_as_one_table():
         assert step.read("own/parted", partition="b", columns=["days"]).to_dict("list") == {"days": [0, 8]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
 def test_a_text_column_without_rows_is_stored_as_text(store):
     empty = comity.Asset("own/empty", store=store)

@@ -226,7 +226,6 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(t
         assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
-@pytest.mark.slow
 def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with studies() as here:

@@ -21,7 +21,10 @@ from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
 
 DAYS = dg.DailyPartitionsDefinition("2026-01-01", timezone="Europe/Berlin")
 CLINICS = dg.StaticPartitionsDefinition(["north", "south"])
@@ -62,7 +65,8 @@ def schema(**types: str) -> dict[str, Any]:
 # Types
 
 
-@pytest.mark.slow
+@pytest.mark.quick
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     ("declared", "fits"),
     [
@@ -85,12 +89,12 @@ def test_a_column_is_of_the_type_that_is_declared(
         assert [each.code for each in node.discards[0].causes] == ["staged_type_differs"]
 
 
-@pytest.mark.slow
 def test_a_file_without_types_is_held_to_none(node: FakeNode, tmp_path: Path) -> None:
     table = pd.DataFrame({"n": [1, 2]})
     assert run(node, tmp_path, table, form="csv", metadata=schema(n="timestamp[us]")).success
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "fits", "differs"),
     [
@@ -137,7 +141,6 @@ BERLIN = ZoneInfo("Europe/Berlin")
 BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr": "at"}}
 
 
-@pytest.mark.mostly_slow(12)
 @pytest.mark.parametrize(
     ("table", "outside"),
     [
@@ -166,6 +169,7 @@ def test_every_row_is_of_the_time_of_its_partition(
         assert f"rows of another partition, by the column 'at': {outside}" in failure(result, "released")[0]
 
 
+@pytest.mark.quick
 def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> None:
     """Summer time ends on this day: after 02:59 it is 02:00 again."""
     hours = dg.HourlyPartitionsDefinition(
@@ -184,7 +188,6 @@ def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> No
     assert [key for key, window in windows.items() if not outside_of(moments, "at", window)] == inside[1:]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 @pytest.mark.parametrize(("clinics", "fits"), [(["north", "north"], True), (["north", "south"], False)])
 def test_every_row_is_of_the_key_of_its_partition(
@@ -195,7 +198,6 @@ def test_every_row_is_of_the_key_of_its_partition(
     assert run(node, tmp_path, table, "north", form, **options).success is fits
 
 
-@pytest.mark.slow
 def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
     both = dg.MultiPartitionsDefinition({"day": DAYS, "clinic": CLINICS})
     options: dict[str, Any] = {
@@ -210,7 +212,6 @@ def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
         assert cause(result) == "staged_rows_of_another_partition"
 
 
-@pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(
     ("named", "problem"),
     [({"day": "at"}, "for each of clinic, day"), ("at", "for each of clinic, day")],
@@ -226,7 +227,6 @@ def test_a_dimension_without_a_column_is_said(
     assert node.actuations == []
 
 
-@pytest.mark.slow
 def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode, tmp_path: Path) -> None:
     node.decisions["released"] = restricted(["n"])
     table = pd.DataFrame({"clinic": ["south"], "n": [1]})
@@ -234,7 +234,6 @@ def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode,
     assert run(node, tmp_path, table, "north", **options).success
 
 
-@pytest.mark.slow
 def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode, tmp_path: Path) -> None:
     """Whose text holds values."""
     result = run(node, tmp_path, pd.DataFrame({"at": [b"secret-value"]}), "2026-01-02", **BY_DAY)
@@ -250,6 +249,7 @@ def test_rows_outside_are_counted_as_in_words(values: list[int | None], wanted: 
     assert outside_of(table, "none", str(wanted)) == 0
 
 
+@pytest.mark.quick
 def test_what_is_no_time_is_unwritable() -> None:
     with pytest.raises(UnwritableError):
         outside_of(

@@ -167,6 +167,7 @@ def test_a_folder_has_a_sidecar_for_its_bytes_wherever_a_writer_ends(
     assert (tmp_path / f"{NAME}.comity").read_bytes() == sidecar(5, VERSIONS[5])
 
 
+@pytest.mark.slow
 def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,6 +292,7 @@ def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
     assert found[0].data == data
 
 
+@pytest.mark.slow
 def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
     missing = BucketExchange("s3://there-is-none/study", server)
     with pytest.raises(FileError, match="there-is-none/study cannot be listed: there is no such bucket"):

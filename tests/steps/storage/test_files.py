@@ -173,6 +173,7 @@ def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str,
     assert (paths[0] == paths[1]) == (left == right)
 
 
+@pytest.mark.slow
 @given(st.text(min_size=1, max_size=20))
 def test_law_a_partition_and_an_asset_below_never_share_a_file(name: str) -> None:
     path = PLACE.path(["visits"], name, "csv")

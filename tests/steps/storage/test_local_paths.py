@@ -30,7 +30,7 @@ SETTINGS: list[tuple[type[Any], str, dict[str, str]]] = [
 SHAREABLE = {"s3", "gs", "abfss"}
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
     "address",
     [
@@ -86,6 +86,7 @@ def test_what_names_a_place_on_this_machine_is_that_place(monkeypatch: pytest.Mo
         assert manager(**others, **{setting: dg.EnvVar("LAKE")})
 
 
+@pytest.mark.slow
 def test_a_variable_that_is_set_for_the_run_alone_stops_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

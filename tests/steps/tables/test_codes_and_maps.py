@@ -24,7 +24,7 @@ def column_x(data: bytes) -> list[Any]:
     return [None if pd.isna(each) else each for each in frame["x"]]
 
 
-@pytest.mark.mostly_slow(4)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize(
     ("text", "decimal", "values"),
     [

@@ -67,7 +67,7 @@ SAME = {
 }
 
 
-@pytest.mark.mostly_slow(2)
+@pytest.mark.mostly_slow(8)
 @pytest.mark.parametrize("case", SAME)
 def test_one_safe_reading_is_the_same_table_for_every_reader(case: str) -> None:
     text = SAME[case]
@@ -168,6 +168,7 @@ def test_the_first_row_of_an_export_without_names_does_not_become_the_names(rows
         assert uniform(text, header=1).count("\n") == text.count("\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rows",
     [
@@ -234,7 +235,7 @@ def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
             uniform(text, **settings)
 
 
-@pytest.mark.mostly_slow(16)
+@pytest.mark.mostly_slow(35)
 @pytest.mark.parametrize("beside", ["01.2026 10.2026", "07.45 10.30", "1.10 2.3", "-1.5 2.25", "61.5 7"])
 @pytest.mark.parametrize(
     "number", ["3.412", "3,412", "3'412", "3 412", "3\u00a0412", "3.412.100", "3,412,100"]
@@ -308,7 +309,6 @@ def test_a_file_that_every_reader_reads_alike_stays_as_it_was_written(text: str)
     assert uniform(text) == text
 
 
-@pytest.mark.slow
 @given(
     st.lists(st.text("abc", min_size=1), min_size=2, max_size=4, unique=True).flatmap(
         lambda names: st.lists(st.lists(CELLS, min_size=len(names), max_size=len(names))).map(
@@ -342,6 +342,7 @@ def test_a_person_can_say_that_values_are_names() -> None:
     assert uniform(text, header=1) == text
 
 
+@pytest.mark.slow
 def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
     long = "x" * 200_000
     text = f'a;b;c\nNA;01067;"1\r\n2"\n1E10;" 7";"{long}"\n'

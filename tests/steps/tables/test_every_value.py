@@ -116,7 +116,7 @@ def cells(value: Any) -> dict[str, list[Any]]:
     return {name: meaning(column) for name, column in arrow_table(value).to_pydict().items()}
 
 
-@pytest.mark.mostly_slow(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
 def test_law_the_next_step_gets_the_values_that_were_returned(
     tmp_path: Path, store: str, *, thorough: bool
@@ -142,6 +142,7 @@ def test_law_the_next_step_gets_the_values_that_were_returned(
                     )
 
 
+@pytest.mark.slow
 def test_a_single_column_has_all_its_rows_in_csv(tmp_path: Path) -> None:
     for name, column in plain_columns(random.Random(1), 25).items():
         if name != "price":

@@ -286,6 +286,7 @@ def test_only_whole_numbers_are_taken_for_whole(cells: list[str], kind: str | No
     assert str(found.dtypes.iloc[0]) == (kind or str(guessed.dtypes.iloc[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "kind"), [(2**64 - 1, "uint64"), ("", "Int64"), ("x", str(pd.Series(["x"]).dtype))]
 )
