@@ -120,6 +120,8 @@ def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
 ALONE = """
 import sys
 from comity.steps.exec import command as process_command
+
+pytestmark = pytest.mark.xdist_group("exec")
 process_command.LEFT_WAIT_S = 0.0
 print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """

@@ -10,6 +10,8 @@ from comity.steps.exec.plan import read_plan
 from exec_runs import Bench
 from fake_node import FakeNode
 
+pytestmark = pytest.mark.xdist_group("exec")
+
 GIVEN = 'home = "/h"\nfolder = "/f"\nrun = "1"\ncommand = ["true"]\n'
 HEAD = 'step = "import"\n'
 OUTPUT = '[outputs.{0}]\nasset = "{0}"\nfile = "own/{0}.csv"\nformat = "csv"\n'

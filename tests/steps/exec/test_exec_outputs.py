@@ -13,6 +13,8 @@ from comity.node.client import StartAnswer, StartForm, TermForm
 from exec_runs import INTENT, Bench
 from fake_node import MEMBER, Decide, FakeNode, Refusal, execute, restricted, ungoverned
 
+pytestmark = pytest.mark.xdist_group("exec")
+
 THREE = "".join(
     f'\n[outputs.{name}]\nasset = "{name}"\nfile = "own/{name}.csv"\nformat = "csv"\n'
     for name in ("released", "second", "third")

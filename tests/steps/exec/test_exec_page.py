@@ -29,6 +29,8 @@ from scripted import clinic_of_the_page
 from transcripts import Typed, steps_of
 from world import COLUMNS, NEEDED, NORTH, policy_body
 
+pytestmark = pytest.mark.xdist_group("exec")
+
 PAGE = Path(__file__).resolve().parents[3] / "docs/exec.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 
