@@ -62,7 +62,7 @@ def test_wycheproof_agrees_on_chunked_encryption():
 
 
 def chunked(data: bytes, salt: bytes) -> list[bytes]:
-    """Cobblestone-256 from HMAC and AES-GCM alone, as c2sp.org/chunked-encryption defines it: the header, then the chunks."""
+    """Header and chunks of Cobblestone-256 (c2sp.org/chunked-encryption), from HMAC and AES-GCM alone."""
     info = b"c2sp.org/chunked-encryption@v1+AEAD_AES_256_GCM\0" + salt + HEADING.written()
     derived = hmac.digest(KEY, info + b"\1", "sha512")
     derived += hmac.digest(KEY, derived + info + b"\2", "sha512")

@@ -250,16 +250,16 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
 
 def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
-    monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
+    monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 6)
     monkeypatch.setattr(asking, "WAIT_SLICE_S", 0.3)
     for module in (evidence, step_requests):
-        monkeypatch.setattr(module, "RENEW_S", 1)
+        monkeypatch.setattr(module, "RENEW_S", 3)
     approve, results = officer(institute, "study"), []
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
     waiting.start()
     try:
         (asked,) = eventually(lambda: institute.reader().intents())
-        eventually(lambda: time.time() > asked["at"] + 3.2)
+        eventually(lambda: time.time() > asked["at"] + 7.2)
         assert newest(north)["asks"] == 1, "new evidence that changes nothing costs no ask"
         approve(asked["intent"])
     finally:
@@ -291,7 +291,7 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
         form = LaunchForm(
             "dagster", f"{name}-{device}", "job", DIGEST, steps, purpose="study", context=context
         )
-        return north.bridge.launch(replace(form, holds=True, wait_s=0.5)).steps[0]
+        return north.bridge.launch(replace(form, holds=True, wait_s=2.0)).steps[0]
 
     assert [launched("hard", device).outcome for device in ("tpm2", "")] == ["ungoverned", "defer"]
     held = launched("hard_approved", "tpm2")

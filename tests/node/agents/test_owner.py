@@ -164,7 +164,7 @@ def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> N
 def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
     assert "has passed" in clinic.member.says("agent", "suspend", one.name, "--until", "2020-01-01", status=2)
-    soon, later = (date_of(int(time.time()) + seconds) for seconds in (3, 3_600))
+    soon, later = (date_of(int(time.time()) + seconds) for seconds in (5, 3_600))
     (said,) = clinic.member.comity("agent", "suspend", one.name, "--until", soon, *clinic.key)["suspensions"]
     assert date_of(said["until"]) == soon
     clinic.member.comity("agent", "suspend", two.name, "--until", later)

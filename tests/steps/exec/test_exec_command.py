@@ -16,6 +16,8 @@ from comity.steps.exec import child_processes as process_command
 from exec_runs import END_S, PATIENTS, Bench, ended
 from fake_node import FakeNode
 
+pytestmark = pytest.mark.xdist_group("exec")
+
 
 @pytest.fixture(autouse=True)
 def heard_signals() -> Iterator[None]:
@@ -120,8 +122,6 @@ def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
 ALONE = """
 import sys
 from comity.steps.exec import command as process_command
-
-pytestmark = pytest.mark.xdist_group("exec")
 process_command.LEFT_WAIT_S = 0.0
 print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """

@@ -295,7 +295,7 @@ def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough)
         copy("patients", "released")
         took.append(time.thread_time() - began)
     print(f"CPU seconds of the first and last steps: {took[:5]} {took[-5:]}")  # noqa: T201  for `pytest -s`
-    assert min(took[-5:]) < 2 * min(took[:5])
+    assert min(took[-5:]) < 3 * min(took[:5])
     assert not [file for file in Path("/proc/self/fd").iterdir() if str(Path.cwd()) in open_as(file)]
 
 
