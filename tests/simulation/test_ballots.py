@@ -25,8 +25,7 @@ from comity.protocol.exchange.frames import PageFrame
 
 pytestmark = pytest.mark.slow_file
 
-SEEDS, THOROUGH_SEEDS = (*range(15), 22), 1_000
-"""An ordinary run includes each seed that is listed with a planted fault."""
+SEEDS, THOROUGH_SEEDS = range(30), 1_000
 FURTHER = pytest.mark.thorough("test_ballots.py has other cases of this test")
 RECOVERY_SEEDS = [pytest.param(seed, marks=[FURTHER] if seed % 3 else []) for seed in range(12)]
 BACK_S = 10.0

@@ -111,11 +111,8 @@ def publish_project(
         "missing": [],
     }
     if not changes:
-        show(
-            value | {"epoch": epoch - 1},
-            at.as_json,
-            lambda out: out.print("These rules are in force already."),
-        )
+        value["epoch"] = epoch - 1
+        show(value, at.as_json, lambda out: out.print("These rules are in force already."))
         return
     doubts += newly_shared(hand, draft)
     doubts += (
