@@ -62,7 +62,7 @@ class Card:
 
 def format_card(card: Card) -> str:
     """The text of a card, from which `read_card` reads the same."""
-    lines = (f"{each.name} = {literal(getattr(card, each.name))}\n" for each in fields(card))
+    lines = (f"{field.name} = {literal(getattr(card, field.name))}\n" for field in fields(card))
     return f"{_HEADING}\n{''.join(lines)}"
 
 

@@ -88,7 +88,7 @@ def _listed(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
     return lambda value: tuple(map(read, msgspec.convert(value, list[Any])))
 
 
-def _record(value: Any) -> SignedRecord:
+def _read_record(value: Any) -> SignedRecord:
     try:
         return decode_record(base64.b64decode(msgspec.convert(value, str), validate=True))
     except binascii.Error as exc:
@@ -178,8 +178,8 @@ class CoalitionFile:
 
     def keys_of(self, member: str) -> tuple[PublicKey, ...]:
         """The keys of an organization in the epoch in force; empty if it is not a member."""
-        found = self.in_force.get(member)
-        return found.keys if found is not None else ()
+        entry = self.in_force.get(member)
+        return entry.keys if entry is not None else ()
 
     def roots(self, number: int | None = None) -> Roots:
         """The roots that an outsider pins to verify the decisions of this coalition.
@@ -203,7 +203,7 @@ class CoalitionFile:
 _DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, digest_of)])
 _RECORD: Final = "a signed record in base64"
 _RECORDS: Final = Field(
-    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _listed(_record))]
+    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _listed(_read_record))]
 )
 _FORM: Final = {
     "name": Field(Annotated[str, TomlFormat("text")], required=True),
@@ -211,7 +211,7 @@ _FORM: Final = {
     "coalition": _DIGEST,
     "epoch_number": Field(Annotated[Natural, TomlFormat("an integer")]),
     "epoch": _DIGEST,
-    "draft": Field(Annotated[SignedRecord, TomlFormat(_RECORD, _record)]),
+    "draft": Field(Annotated[SignedRecord, TomlFormat(_RECORD, _read_record)]),
     "members": Field(tuple[MemberEntry, ...]),
     "records": Field({kind.name: _RECORDS for kind in KINDS.values() if kind.log == "governance"}),
 }
@@ -221,7 +221,7 @@ _FORM: Final = {
 # Whether the parts fit
 
 
-def _newest(file: CoalitionFile) -> tuple[SignedRecord, ...]:
+def _last_epoch_and_draft(file: CoalitionFile) -> tuple[SignedRecord, ...]:
     """The newest epoch record and the draft, if they exist."""
     return (*file.epochs[-1:], *((file.draft,) if file.draft is not None else ()))
 
@@ -266,22 +266,22 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     entries = {entry.id: entry for entry in file.members}
     if len(entries) != len(file.members):
         ids = [entry.id for entry in file.members]
-        twice = next(each for each in ids if ids.count(each) > 1)
+        twice = next(name for name in ids if ids.count(name) > 1)
         yield ("members", twice), f"{twice} stands twice"
     if len(entries) > CANDIDATES_MAX:
         yield ("members",), f"{len(entries)} members and candidates; at most {CANDIDATES_MAX} are allowed"
-    said: dict[str, list[Member]] = {}
-    for record in _newest(file):
+    in_epochs: dict[str, list[Member]] = {}
+    for record in _last_epoch_and_draft(file):
         for member in decode_body(record, Epoch).members:
-            said.setdefault(member.id, []).append(member)
-    for member_id in sorted(said.keys() - entries.keys()):
-        yield _unlisted(member_id, sorted(entries.keys() - said.keys()))
+            in_epochs.setdefault(member.id, []).append(member)
+    for member_id in sorted(in_epochs.keys() - entries.keys()):
+        yield _unlisted_member_problem(member_id, sorted(entries.keys() - in_epochs.keys()))
     nodes: set[str] = set()
     for entry in file.members:
         key: Key = ("members", entry.id)
         if not has_form(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
             yield key, "not a member: an id in lower case, 1 to 8 keys, and namespaces"
-        if entry.id in said and entry.member() not in said[entry.id]:
+        if entry.id in in_epochs and entry.member() not in in_epochs[entry.id]:
             yield key, f"the epoch record gives {entry.id} other keys or namespaces"
         for problem in (
             *map(key_problem, entry.keys),
@@ -296,7 +296,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
             yield from ((key, problem) for problem in _node_problems(file, entry, node))
 
 
-def _unlisted(member_id: str, others: list[str]) -> tuple[Key, str]:
+def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[Key, str]:
     """The problem that a member of the epoch record is not in the list of members, or is misspelt there.
 
     Args:
@@ -358,30 +358,30 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
     """
     document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
-    read = document.read(_FORM)
-    members: tuple[MemberEntry, ...] = read.get("members", ())
-    records: dict[str, tuple[SignedRecord, ...]] = read.get("records", {})
+    values = document.read(_FORM)
+    members: tuple[MemberEntry, ...] = values.get("members", ())
+    records: dict[str, tuple[SignedRecord, ...]] = values.get("records", {})
     for kind, of_kind in records.items():
         for record in of_kind:
             if record.header.kind != kind:
                 raise document.error(("records", kind), f"a record of kind {record.header.kind}")
     try:
         file = CoalitionFile(
-            name=read["name"],
-            made=read["made"],
+            name=values["name"],
+            made=values["made"],
             members=members,
             records=tuple(chain.from_iterable(records.values())),
-            draft=read.get("draft"),
+            draft=values.get("draft"),
         )
     except MisfitError as exc:
         # The file has members by their position in the list, not by their id.
-        places = (("members", i) for i, each in enumerate(members) if exc.key == ("members", each.id))
+        places = (("members", i) for i, entry in enumerate(members) if exc.key == ("members", entry.id))
         raise document.error(next(places, exc.key), exc.problem) from exc
-    _compare_pins(document, read, file)
+    _require_stated_ids(document, values, file)
     return file
 
 
-def _compare_pins(document: TomlDocument, read: Mapping[str, Any], file: CoalitionFile) -> None:
+def _require_stated_ids(document: TomlDocument, values: Mapping[str, Any], file: CoalitionFile) -> None:
     """Check that the ids and the epoch number that the file states agree with its records."""
     newest = file.epochs[-1] if file.epochs else None
     pins = {
@@ -390,9 +390,9 @@ def _compare_pins(document: TomlDocument, read: Mapping[str, Any], file: Coaliti
         "epoch": newest.id if newest is not None else None,
     }
     for name, expected in pins.items():
-        if read.get(name) != expected:
+        if values.get(name) != expected:
             missing = f"missing; by the epoch records of this file it is {literal(expected)}"
-            problem = "not what the epoch records of this file say" if name in read else missing
+            problem = "not what the epoch records of this file say" if name in values else missing
             raise document.error((name,), problem)
 
 

@@ -50,23 +50,26 @@ def meeting(
 
 def with_address(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
     """The members with an address at which other machines can dial them."""
-    return frozenset(member for member, some in addresses.items() if not all(map(is_local, some)))
+    return frozenset(member for member, published in addresses.items() if not all(map(is_local, published)))
 
 
 def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
     """Warnings about a coalition, from the published addresses of each of its members."""
-    found = meeting(addresses.keys(), with_address(addresses))
-    if found.apart:
+    links = meeting(addresses.keys(), with_address(addresses))
+    if links.apart:
         why = ", because no member has an address"
         if any(addresses.values()):
             why = f" across machines{why} but the loopback. That works only if all nodes run on one machine"
         hint = f"one member that the others can reach is enough: {ADD_ADDRESS}"
-        return [warning("addresses", "cannot_meet", f"{found.pairs()}{why}", hint)]
-    if found.depends_on:
-        said = f"every decision depends on {found.depends_on}: only it has an address, and the others meet through it"
+        return [warning("addresses", "cannot_meet", f"{links.pairs()}{why}", hint)]
+    if links.depends_on:
+        text = f"every decision depends on {links.depends_on}: only it has an address, and the others meet through it"
         return [
             warning(
-                "addresses", "one_relay", said, f"to add a second relay, another member runs: {ADD_ADDRESS}"
+                "addresses",
+                "one_relay",
+                text,
+                f"to add a second relay, another member runs: {ADD_ADDRESS}",
             )
         ]
     return []

@@ -93,15 +93,15 @@ class CoveredAssetsKeeper:
             return
         # Only the note knows the assets of previews.
         before = noted(self._home)
-        found = set(before.assets or ()) if before is not None else set[str]()
+        assets = set(before.assets or ()) if before is not None else set[str]()
         members = (epoch.members.get(core.identity.member) for epoch in core.holdings.chain)
-        for domain in {domain for own in members if own is not None for domain in own.namespaces}:
+        for domain in {domain for member in members if member is not None for domain in member.namespaces}:
             if patterns.isdisjoint(("*/**", f"{domain}/**")):
                 heads = core.store.heads_below(domain, core.coalition, limit=HEADS_READ_MAX)
-                found.update(head.asset for head in heads)
+                assets.update(head.asset for head in heads)
                 if len(heads) == HEADS_READ_MAX:
                     reach = replace(reach, patterns=reach.patterns | {f"{domain}/**"})
-        self._keep(replace(reach, assets=frozenset(each for each in found if not reach.covers(each))))
+        self._keep(replace(reach, assets=frozenset(name for name in assets if not reach.covers(name))))
 
     def add(self, assets: Iterable[str]) -> None:
         """Note own assets before their versions are stored.
@@ -110,7 +110,7 @@ class CoveredAssetsKeeper:
             ConfigError: the note cannot be written.
         """
         reach = self._reach
-        if reach is not None and (new := {each for each in assets if not reach.covers(each)}):
+        if reach is not None and (new := {asset for asset in assets if not reach.covers(asset)}):
             self._keep(replace(reach, assets=frozenset(new.union(reach.assets or ()))))
 
     def _keep(self, reach: Reach) -> None:

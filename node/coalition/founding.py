@@ -119,15 +119,15 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         " with wider limits"
     )
     for entry in policies:
-        found = excess(entry.policy, edition)
-        if found is not None:
+        exceeded = excess(entry.policy, edition)
+        if exceeded is not None:
             problem = (
                 "needs an upgrade"
-                if found.what in ("each_version", "recognises", "sealed", "tables")
+                if exceeded.what in ("each_version", "recognises", "sealed", "tables")
                 else "is too large"
             )
-            said = f"the policy {entry.name} {problem}: {in_words(found)}"
-            raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
+            message = f"the policy {entry.name} {problem}: {in_words(exceeded)}"
+            raise ConfigError(message if excess(entry.policy, max(BOUNDS)) else message + wider)
         if edition < Edition.FIFTH and (name := next(_exempt_from_a_class(entry.policy), "")):
             raise ConfigError(
                 f"the policy {entry.name} needs an upgrade, or {name} would keep its class{wider}"
@@ -148,9 +148,9 @@ def require_known_rules(rules: str, edition: Edition, place: str) -> None:
     Raises:
         ConfigError: naming the first rule that needs a newer edition, and what to do.
     """
-    if found := rule_beyond(rules, edition):
+    if rule := rule_beyond(rules, edition):
         raise ConfigError(
-            f"{place}: {found}, which the coalition's rules of judging do not have yet. When all nodes run this"
+            f"{place}: {rule}, which the coalition's rules of judging do not have yet. When all nodes run this"
             " version of Comity, run `comity coalition upgrade`"
         )
 
@@ -241,8 +241,8 @@ def sign_draft(
         )
     members = with_node(file.members, card)
     records = file.records
-    if not _is_leaving(file, own) and _certificate_of(file, card, now) is None:
-        records = (*records, certify(own, card, now, days=days, number=_next_number(file, card)))
+    if not _is_leaving(file, own) and _lasting_certificate(file, card, now) is None:
+        records = (*records, certify(own, card, now, days=days, number=_next_certificate_number(file, card)))
     signed = CoalitionFile(file.name, file.made, members, records, draft)
     return completed(signed)
 
@@ -282,26 +282,26 @@ def certify(author: Author, card: Card, now: int, *, days: int, number: int) -> 
 
 def certificate_for(records: Iterable[SignedRecord], node: str, key: PublicKey) -> SignedRecord | None:
     """The newest certificate of a node for a key, by its number."""
-    given = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
-    fitting = (record for record, body in given if (body.node, body.key) == (node, key))
+    decoded = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
+    fitting = (record for record, body in decoded if (body.node, body.key) == (node, key))
     return max(fitting, key=lambda certificate: certificate.header.number, default=None)
 
 
-def _certificate_of(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
+def _lasting_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:
     """The certificate in the file that fits the card and is valid for at least another month; None if there is none.
 
     A certificate by a key that the organization has dropped is not valid.
     """
-    found = certificate_for(file.records, card.node, card.node_key)
+    certificate = certificate_for(file.records, card.node, card.node_key)
     signers = set(map(key_id, file.keys_of(card.member)))
-    if found is None or (signers and found.header.key not in signers):
+    if certificate is None or (signers and certificate.header.key not in signers):
         return None
-    body = decode_body(found, NodeCertificate)
+    body = decode_body(certificate, NodeCertificate)
     lasting = body.not_before <= now and body.not_after > now + 30 * DAY_S
-    return found if lasting and body.transport_key == card.transport_key else None
+    return certificate if lasting and body.transport_key == card.transport_key else None
 
 
-def _next_number(file: CoalitionFile, card: Card) -> int:
+def _next_certificate_number(file: CoalitionFile, card: Card) -> int:
     numbers = [
         record.header.number
         for record in file.of_kind("node_certificate")
@@ -315,9 +315,9 @@ def with_node(members: tuple[MemberEntry, ...], card: Card) -> tuple[MemberEntry
     (node,) = card.entry().nodes
 
     def having_it(entry: MemberEntry) -> MemberEntry:
-        if any(replace(each, addresses=node.addresses) == node for each in entry.nodes):
+        if any(replace(other, addresses=node.addresses) == node for other in entry.nodes):
             return entry
-        return replace(entry, nodes=(*(each for each in entry.nodes if each.node != node.node), node))
+        return replace(entry, nodes=(*(other for other in entry.nodes if other.node != node.node), node))
 
     return tuple(having_it(entry) if entry.id == card.member else entry for entry in members)
 

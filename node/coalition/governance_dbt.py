@@ -89,60 +89,60 @@ def compare_with_dbt(
     """
     document, entries = read_toml(file, FILE_BYTES_MAX), Entries(policy.assets, member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
-    found: list[_Difference] = []
+    differences: list[_Difference] = []
     for table in tables:
-        stated, asset = _stated(table), entries.whole(table.asset)
+        stated, asset = _stated_classes(table), entries.whole(table.asset)
         index = entries.applying_to(asset)
         if index is not None:
             governed[index].append(table)
-            found += _classes(index, entries.rules[index], table, stated, asset)
+            differences += _class_differences(index, entries.rules[index], table, stated, asset)
         elif stated:
             column, data_class = next(iter(stated.items()))
-            message = f"{_named(table, column)} is {data_class} in dbt, and no pattern matches {asset}"
-            found.append(
+            message = f"{_label(table, column)} is {data_class} in dbt, and no pattern matches {asset}"
+            differences.append(
                 _Difference(
                     ("assets",), "dbt_ungoverned", message, "add an entry with this pattern", table.id, column
                 )
             )
-    obligations = _obligations(policy)
+    obligations = _obligations_by_entry(policy)
     for index, group in governed.items():
-        found += _dropped(index, entries.rules[index], group)
-        found += _counts(index, entries.rules[index], group, obligations.get(index, ()))
-        found += _types_changed(index, entries.rules[index], group, obligations.get(index, ()))
-    unmatched = dict(_unmatched(entries, tables))
-    found += filter(None, unmatched.values())
+        differences += _missing_in_contracts(index, entries.rules[index], group)
+        differences += _count_doubts(index, entries.rules[index], group, obligations.get(index, ()))
+        differences += _types_changed(index, entries.rules[index], group, obligations.get(index, ()))
+    unmatched = dict(_unmatched_patterns(entries, tables))
+    differences += filter(None, unmatched.values())
     warnings = [
-        warning_at(document, each.key, each.code, each.message, each.hint)
-        | {"model": each.model, "model_column": each.column}
-        for each in found
+        warning_at(document, difference.key, difference.code, difference.message, difference.hint)
+        | {"model": difference.model, "model_column": difference.column}
+        for difference in differences
     ]
-    return warnings, [pattern for pattern, each in unmatched.items() if each is None]
+    return warnings, [pattern for pattern, difference in unmatched.items() if difference is None]
 
 
-def _stated(table: DbtTable) -> dict[str, str]:
+def _stated_classes(table: DbtTable) -> dict[str, str]:
     """The data classes that the project states, by column. That of the table itself has an empty name.
 
     Raises:
         ConfigError: the metadata `comity` has another form.
     """
-    found: dict[str, str] = {}
+    classes: dict[str, str] = {}
     for column, meta in (("", table.meta), *table.columns.items()):
         if "comity" in meta:
             try:
-                found[column] = msgspec.convert(meta["comity"], DbtStatement).data_class
+                classes[column] = msgspec.convert(meta["comity"], DbtStatement).data_class
             except msgspec.ValidationError as exc:
-                said = (
-                    f"meta.comity of {_named(table, column)} in dbt is not of the form {{data_class: health}}"
+                text = (
+                    f"meta.comity of {_label(table, column)} in dbt is not of the form {{data_class: health}}"
                 )
-                raise ConfigError(f"{said}: {exc}") from exc
-    return found
+                raise ConfigError(f"{text}: {exc}") from exc
+    return classes
 
 
-def _named(table: DbtTable, column: str) -> str:
+def _label(table: DbtTable, column: str) -> str:
     return f"column {column} of {table.id}" if column else table.id
 
 
-def _classes(
+def _class_differences(
     index: int, rule: AssetRule, table: DbtTable, stated: Mapping[str, str], asset: str
 ) -> Iterator[_Difference]:
     """Data classes that differ, and columns that the policy lacks."""
@@ -151,13 +151,13 @@ def _classes(
         message = f"{table.id} is {stated['']} in dbt, and {rule.data_class} here"
         hint = f"write {stated['']} in {entry}, or correct dbt"
         yield _Difference(("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id)
-    key, listed = ("assets", index, "columns"), {each.name: each.column_class for each in rule.columns}
+    key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
-        wanted, given = stated.get(column), listed.get(column_spelled(column))
-        named = _named(table, column)
-        if given is not None:
-            if wanted not in (None, given):
-                message, hint = f"{named} is {wanted} in dbt, and {given} here", f"write {wanted} in {entry}"
+        wanted, here = stated.get(column), listed.get(column_spelled(column))
+        named = _label(table, column)
+        if here is not None:
+            if wanted not in (None, here):
+                message, hint = f"{named} is {wanted} in dbt, and {here} here", f"write {wanted} in {entry}"
                 yield _Difference(
                     key, "dbt_class_differs", message, f"{hint}, or correct dbt", table.id, column
                 )
@@ -167,27 +167,27 @@ def _classes(
             yield _Difference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
-def _dropped(index: int, rule: AssetRule, tables: Sequence[DbtTable]) -> Iterator[_Difference]:
+def _missing_in_contracts(index: int, rule: AssetRule, tables: Sequence[DbtTable]) -> Iterator[_Difference]:
     """Columns of an entry that no table under it has, if all of these tables have contracts."""
     if all(table.contract for table in tables):
         known = {column_spelled(column) for table in tables for column in table.columns}
-        for column in (each.name for each in rule.columns if each.name not in known):
+        for column in (listed.name for listed in rule.columns if listed.name not in known):
             message = f"{column} is not in the contract of {' or '.join(table.id for table in tables[:3])}"
             hint = "remove it here, or add it to the contract"
             key = ("assets", index, "columns")
             yield _Difference(key, "dbt_column_missing", message, hint, tables[0].id, column)
 
 
-def _obligations(policy: Policy) -> dict[int, list[Obligation]]:
+def _obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
     """The obligations of the rules, by the entries that they apply to."""
-    found: defaultdict[int, list[Obligation]] = defaultdict(list)
+    by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
     for demand in obligations_of(policy.rules, PolicyNames.of(policy)):
         if demand.entry is not None:
-            found[demand.entry[0]].append(demand.obligation)
-    return found
+            by_entry[demand.entry[0]].append(demand.obligation)
+    return by_entry
 
 
-def _counts(
+def _count_doubts(
     index: int, rule: AssetRule, tables: Iterable[DbtTable], obligations: Sequence[Obligation]
 ) -> Iterator[_Difference]:
     """Tables with a column that looks like a count, by its name and its type in dbt, and that no rule compares.
@@ -196,16 +196,16 @@ def _counts(
 
     `policy lint` itself warns of the columns that the policy lists.
     """
-    known = compared_columns(obligations) | {each.name for each in rule.columns}
+    known = compared_columns(obligations) | {listed.name for listed in rule.columns}
     for table in tables:
         counting = [name for name in table.columns if looks_like_count(name, table.types.get(name, ""))]
         column = next((name for name in counting if column_spelled(name) not in known), "")
-        doubts = (count_doubt(each, [column_spelled(column)], known) for each in obligations if column)
+        doubts = (count_doubt(term, [column_spelled(column)], known) for term in obligations if column)
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, column)
         classes = dict.fromkeys(() if rule.classed() else map(column_spelled, table.columns), "")
-        doubts = (person_doubt(each, obligations, classes) for each in obligations if classes)
+        doubts = (person_doubt(term, obligations, classes) for term in obligations if classes)
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
@@ -235,10 +235,12 @@ def _types_changed(
                     yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)
 
 
-def _unmatched(entries: Entries, tables: Sequence[DbtTable]) -> Iterator[tuple[str, _Difference | None]]:
+def _unmatched_patterns(
+    entries: Entries, tables: Sequence[DbtTable]
+) -> Iterator[tuple[str, _Difference | None]]:
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
-    schemas = {each.asset.rpartition("/")[0] for each in tables if not each.id.startswith("source.")} - {""}
-    names = [*schemas, *(each.asset for each in tables if not entries.names(each.asset))]
+    schemas = {t.asset.rpartition("/")[0] for t in tables if not t.id.startswith("source.")} - {""}
+    names = [*schemas, *(table.asset for table in tables if not entries.names(table.asset))]
     slips = {slip: name for name in names for slip in _slips(name)}
     for index in entries.without(tables):
         pattern = entries.rules[index].pattern
@@ -265,7 +267,7 @@ class Entries:
     def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:
         self.rules = rules
         self._member = member or "*"
-        self._patterns = [each.pattern if member else _anybodys(each.pattern) for each in rules]
+        self._patterns = [rule.pattern if member else _of_any_member(rule.pattern) for rule in rules]
         # Most patterns name one asset, and are found without a search.
         self._exact = {p: i for i, p in reversed([*enumerate(self._patterns)]) if not p.endswith("*")}
         self._wide = [(i, p) for i, p in enumerate(self._patterns) if p.endswith("*")]
@@ -277,25 +279,25 @@ class Entries:
 
     def applying_to(self, asset: str) -> int | None:
         """The first entry whose pattern matches an asset."""
-        found = [self._exact[each] for each in (asset, _anybodys(asset)) if each in self._exact]
-        found += [index for index, pattern in self._wide if pattern_matches(pattern, asset)][:1]
-        return min(found, default=None)
+        indexes = [self._exact[name] for name in (asset, _of_any_member(asset)) if name in self._exact]
+        indexes += [index for index, pattern in self._wide if pattern_matches(pattern, asset)][:1]
+        return min(indexes, default=None)
 
     def names(self, asset: str) -> bool:
         """Whether an entry is for this asset alone."""
-        return not self._exact.keys().isdisjoint((self.whole(asset), _anybodys(self.whole(asset))))
+        return not self._exact.keys().isdisjoint((self.whole(asset), _of_any_member(self.whole(asset))))
 
     def without(self, tables: Iterable[DbtTable]) -> Iterator[int]:
         """The entries for assets of this organization whose pattern matches no table."""
-        assets = {self.whole(each.asset) for each in tables}
-        exact = assets.union(map(_anybodys, assets))
+        assets = {self.whole(table.asset) for table in tables}
+        exact = assets.union(map(_of_any_member, assets))
         for index, pattern in enumerate(self._patterns):
             wide = pattern.endswith("*")
-            found = any(pattern_matches(pattern, each) for each in assets) if wide else pattern in exact
-            if not found and pattern.startswith(("*/", f"{self._member}/")):
+            matches = any(pattern_matches(pattern, asset) for asset in assets) if wide else pattern in exact
+            if not matches and pattern.startswith(("*/", f"{self._member}/")):
                 yield index
 
 
-def _anybodys(asset: str) -> str:
+def _of_any_member(asset: str) -> str:
     """The pattern of the same asset of any member."""
     return f"*/{asset.partition('/')[2]}"

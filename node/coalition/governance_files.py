@@ -233,11 +233,11 @@ def warnings_of(
 ) -> list[FileWarning]:
     """Warnings about the policies of a drafted epoch, each with its place, in the form of `comity policy lint`."""
     epoch = decode_body(draft, Epoch) if draft is not None else None
-    found: list[FileWarning] = []
+    warnings: list[FileWarning] = []
     for source in sources:
-        others = [each.policy for each in sources if each is not source]
-        found += warnings_among(str(source.rules_path), source.problems(taxonomy, epoch, others))
-    return found
+        others = [other.policy for other in sources if other is not source]
+        warnings += warnings_among(str(source.rules_path), source.problems(taxonomy, epoch, others))
+    return warnings
 
 
 def read_taxonomy(path: Path | None) -> Taxonomy:
@@ -367,7 +367,7 @@ def _recognitions(
     texts: Mapping[Path, str] | None,
 ) -> tuple[Recognition, ...]:
     """Raises: ConfigError: a roots file cannot be read, two name one coalition, or a day is before 1970."""
-    found: dict[bytes, Recognition] = {}
+    by_coalition: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
         try:
             roots = parse_roots(
@@ -375,7 +375,7 @@ def _recognitions(
             )
         except ConfigError as exc:
             raise document.error(("recognises", index, "roots"), str(exc)) from exc
-        if roots.coalition in found:
+        if roots.coalition in by_coalition:
             raise document.error(
                 ("recognises", index, "roots"), f"an earlier entry recognises {roots.name} already"
             )
@@ -385,10 +385,10 @@ def _recognitions(
                 ("recognises", index, "until"), "this day is long past: remove the entry instead"
             )
         classes = dict(sorted(entry.classes.items()))
-        found[roots.coalition] = Recognition(
+        by_coalition[roots.coalition] = Recognition(
             **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=end
         )
-    return tuple(found.values())
+    return tuple(by_coalition.values())
 
 
 def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> tuple[ColumnClass, ...]:
@@ -398,29 +398,29 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
         ConfigError: a name would not do what it seems to say.
     """
     entry = read.assets[position]
-    own = ("assets", position, "column_classes")
+    in_entry = ("assets", position, "column_classes")
     tables: list[tuple[tuple[str | int, ...], ByClass]] = [
         (("column_classes", name), table)
         for name, table in read.column_classes.items()
         if f"{entry.data_class}/".startswith(f"{name}/")
     ]
     plain = entry.column_classes.get(PLAIN, ())
-    found: dict[ColumnClass, None] = {}
-    for place, table in (*tables, (own, entry.column_classes)):
-        for given, name in ((given, name) for given, names in table.items() for name in names):
+    classed: dict[ColumnClass, None] = {}
+    for place, table in (*tables, (in_entry, entry.column_classes)):
+        for kind, name in ((kind, name) for kind, names in table.items() for name in names):
             is_wildcard = name.startswith(WILDCARD)
             if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
-                said = (
+                text = (
                     f"{name!r:.80} is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
                 )
-                raise document.error((*place, given), said)
-            if given == PLAIN and place != own:
-                raise document.error((*place, given), f"{PLAIN} belongs into the column_classes of an entry")
+                raise document.error((*place, kind), text)
+            if kind == PLAIN and place != in_entry:
+                raise document.error((*place, kind), f"{PLAIN} belongs into the column_classes of an entry")
             if name not in plain:
-                found[ColumnClass(column_spelled(name), given)] = None
+                classed[ColumnClass(column_spelled(name), kind)] = None
     # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
     exempt = (ColumnClass(column_spelled(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
-    return (*found, *dict.fromkeys(exempt))
+    return (*classed, *dict.fromkeys(exempt))
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:

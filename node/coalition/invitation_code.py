@@ -72,21 +72,21 @@ def looks_like_code(text: str) -> bool:
     return _LOOKS_LIKE.fullmatch(_unwrapped(text)) is not None
 
 
-def parse_code(given: str) -> Code:
+def parse_code(pasted: str) -> Code:
     """Read a code. No error quotes it, because it is a secret.
 
     Raises:
         Refused: `code_wrong`.
     """
-    text, again = _unwrapped(given), "copy the whole code again; the invitation is not used up"
+    text, again = _unwrapped(pasted), "copy the whole code again; the invitation is not used up"
     stated = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
     if not text.startswith(PREFIX):
         raise Refused("code_wrong", f"the code is cut or mistyped: it has to begin with {PREFIX}", hint=again)
     body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECK_DIGITS]
     # The length itself may be mistyped.
     if stated and len(text) < int(stated[1], 16) and not _framed(body).endswith(text[-_CHECK_DIGITS:]):
-        said = f"the code is cut: it has {len(text)} of {int(stated[1], 16)} characters"
-        raise Refused("code_wrong", said, hint=again)
+        message = f"the code is cut: it has {len(text)} of {int(stated[1], 16)} characters"
+        raise Refused("code_wrong", message, hint=again)
     if _framed(body) != text:
         raise Refused("code_wrong", "the code is mistyped: its checksum does not fit", hint=again)
     try:

@@ -111,7 +111,7 @@ class Invitations:
             elif addresses:
                 folder.write(noted := Invitation(until, coalition, via))
                 if await self.nursery.start(self._serve, key, noted):
-                    outer = [each for each in addresses if not is_local(each)]
+                    outer = [address for address in addresses if not is_local(address)]
                     return {"via": via or "", "via_key": via_key.hex(), "addresses": outer or [*addresses]}
                 self._served.pop(key)[1].cancel()
         self._forget(key)

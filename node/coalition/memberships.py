@@ -34,15 +34,15 @@ def memberships(home: Home) -> list[Membership]:
         raise next(iter(errors.values()))
     member = read_config(home.config).member if files else ""
     succeeded = {epoch_of(file.epochs[0]).founded_from for file in files.values() if file.epochs}
-    found: list[Membership] = []
+    joined: list[Membership] = []
     for place, file in files.items():
         part: Part = "member"
         if any(epoch.id in succeeded for epoch in file.epochs):
             part = "succeeded"
         elif place.left.exists() or member not in file.in_force:
             part = "left"
-        found.append(Membership(place, file, HomeCoalition(file.name, (file.coalition or b"").hex(), part)))
-    return found
+        joined.append(Membership(place, file, HomeCoalition(file.name, (file.coalition or b"").hex(), part)))
+    return joined
 
 
 def _read(home: Home) -> tuple[dict[Home, CoalitionFile], dict[Home, ConfigError]]:
@@ -62,9 +62,9 @@ def unreadable(home: Home) -> dict[Home, ConfigError]:
 
 def problems(home: Home) -> dict[Home, tuple[str, str]]:
     """The coalitions that are out, by their files or by what the node last noted, each with name and reason."""
-    notes = {each: noted(each) for each in home.places()}
-    found = {each: (note.name, note.problem) for each, note in notes.items() if note and note.problem}
-    return found | {each: (reach_of(each).name, str(error)) for each, error in unreadable(home).items()}
+    notes = {place: noted(place) for place in home.places()}
+    out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
+    return out | {place: (reach_of(place).name, str(error)) for place, error in unreadable(home).items()}
 
 
 def belongings(home: Home) -> dict[Home, HomeCoalition]:
@@ -73,21 +73,21 @@ def belongings(home: Home) -> dict[Home, HomeCoalition]:
     Raises:
         ConfigError: as `memberships`.
     """
-    found = {each.home: each.belonging for each in memberships(home)}
+    by_place = {membership.home: membership.belonging for membership in memberships(home)}
     for place in home.places():
-        if place not in found:
+        if place not in by_place:
             reach = reach_of(place)
-            found[place] = HomeCoalition(
+            by_place[place] = HomeCoalition(
                 reach.name, reach.coalition, "left" if place.left.exists() else "member"
             )
-    return found
+    return by_place
 
 
 def taken_part_in(home: Home) -> list[Membership]:
     """The coalitions of a home that the organization takes part in, or else all."""
-    found = memberships(home)
-    parts = present([each.belonging for each in found])
-    return [each for each in found if each.belonging in parts]
+    joined = memberships(home)
+    parts = present([membership.belonging for membership in joined])
+    return [membership for membership in joined if membership.belonging in parts]
 
 
 def meant(home: Home, named: str = "") -> tuple[Home, str]:
@@ -101,13 +101,15 @@ def meant(home: Home, named: str = "") -> tuple[Home, str]:
     """
     if not named and not home.has_several:
         return home, ""
-    found = belongings(home)
+    homes = belongings(home)
     try:
-        one = chosen(list(found.values()), named)
+        choice = chosen(list(homes.values()), named)
     except Refused as exc:
         return replace(home, undecided=exc), named
     # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
-    return next(each for each in found if found[each] == one), (one.coalition or named) if named else ""
+    return next(place for place in homes if homes[place] == choice), (
+        choice.coalition or named
+    ) if named else ""
 
 
 def place_of(home: Home, coalition: bytes) -> Home:
@@ -149,8 +151,8 @@ def require_new_name(home: Home, file: CoalitionFile) -> None:
     """
     genesis = file.epochs[0] if file.epochs else file.draft
     before = epoch_of(genesis).founded_from if genesis is not None else None
-    found = memberships(home)
-    for membership in found if all(each.file.coalition != file.coalition for each in found) else ():
+    joined = memberships(home)
+    for membership in joined if all(other.file.coalition != file.coalition for other in joined) else ():
         is_before = any(epoch.id == before for epoch in membership.file.epochs)
         if (membership.file.name, membership.belonging.part) == (file.name, "member") and not is_before:
             raise ConfigError(

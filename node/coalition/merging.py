@@ -75,19 +75,19 @@ def _require_same_coalition(first: Copy, other: Copy) -> None:
 
 def _epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
     """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
-    found: dict[int, tuple[str, SignedRecord]] = {}
+    by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
         drafts = (copy.file.draft,) if copy.file.draft is not None else ()
         for record in (*copy.file.epochs, *drafts):
             number = record.header.number
-            source, known = found.get(number, (copy.source, record))
+            source, known = by_number.get(number, (copy.source, record))
             if known.id != record.id:
                 raise ConfigError(
                     f"{copy.source} has another epoch {number} than {source}. Agree on one draft, and have everyone "
                     "sign copies of that one"
                 )
-            found[number] = (source, merge_signatures(known, record))
-    return {number: record for number, (_, record) in found.items()}
+            by_number[number] = (source, merge_signatures(known, record))
+    return {number: record for number, (_, record) in by_number.items()}
 
 
 def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
@@ -108,7 +108,7 @@ def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
         for record in copy.file.of_kind("node_certificate"):
             header = record.header
             other = kept[header.member, header.kind, header.name, header.number]
-            if _certified(other) != _certified(record):
+            if _certified_keys(other) != _certified_keys(record):
                 raise ConfigError(
                     f"{copy.source} certifies other keys for {header.name} under number {header.number} than another "
                     f"file. {header.member} has to say which file is right, and sign that file again"
@@ -116,29 +116,29 @@ def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
     return [*kept.values(), *nameless.values()]
 
 
-def _certified(record: SignedRecord) -> tuple[Any, ...]:
+def _certified_keys(record: SignedRecord) -> tuple[Any, ...]:
     body = decode_body(record)
     return (body.node, body.key, body.transport_key) if isinstance(body, NodeCertificate) else ()
 
 
 def _members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
     """Every member once, with the nodes that any copy lists."""
-    found: dict[str, MemberEntry] = {}
+    by_id: dict[str, MemberEntry] = {}
     for copy in copies:
         for entry in copy.file.members:
-            known = found.get(entry.id, entry)
+            known = by_id.get(entry.id, entry)
             if (known.keys, known.namespaces) != (entry.keys, entry.namespaces):
                 raise ConfigError(
                     f"{copy.source} has other keys or namespaces for {entry.id} than another file"
                 )
             nodes = {node.node: node for node in known.nodes}
             for node in entry.nodes:
-                nodes[node.node] = _joined(copy.source, nodes.get(node.node, node), node)
-            found[entry.id] = MemberEntry(entry.id, entry.keys, entry.namespaces, tuple(nodes.values()))
-    return tuple(found.values())
+                nodes[node.node] = _merged_node(copy.source, nodes.get(node.node, node), node)
+            by_id[entry.id] = MemberEntry(entry.id, entry.keys, entry.namespaces, tuple(nodes.values()))
+    return tuple(by_id.values())
 
 
-def _joined(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
+def _merged_node(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
     """A node with the addresses of both entries."""
     if (known.key, known.transport_key) != (node.key, node.transport_key):
         raise ConfigError(f"{source} has other keys for {node.node} than another file")

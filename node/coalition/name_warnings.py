@@ -69,7 +69,7 @@ def name_warnings(
     warnings += (doubt for source in sources for doubt in source.lines.warnings)
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
-        others = [each for each in bodies if each is not body]
+        others = [other for other in bodies if other is not body]
         warnings += [
             warning_at(document, doubt.key, doubt.code, doubt.message, doubt.hint)
             for doubt in (
@@ -134,9 +134,9 @@ def _path_meant(pattern: str, known: Mapping[tuple[object, ...], set[str]], name
     for place, part in enumerate(path):
         before, after = path[:place], path[place + 1 :]
         choices = {
-            each: whole
-            for each in known.get((before, after, not wildcard), ())
-            if (whole := "/".join((*before, each, *after, *wildcard))) not in named
+            candidate: whole
+            for candidate in known.get((before, after, not wildcard), ())
+            if (whole := "/".join((*before, candidate, *after, *wildcard))) not in named
         }
         if near := difflib.get_close_matches(part, sorted(choices), n=1, cutoff=_NEAR):
             return choices[near[0]]
@@ -159,7 +159,7 @@ def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> li
         for name, body in policies.items()
         for d in (
             *classification_doubts(
-                body, _namespaces(members), [each for each in policies.values() if each is not body]
+                body, _namespaces(members), [other for other in policies.values() if other is not body]
             ),
             *table_doubts(body, policies.values(), names, classes),
         )
@@ -168,7 +168,7 @@ def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> li
 
 def _meeting_warnings(file: CoalitionFile) -> list[FileWarning]:
     """Say who cannot meet. Nodes on one machine hear that only when the members change."""
-    members = {each.id for each in epoch_of(file.newest).members} if file.newest else set[str]()
+    members = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
     addresses = dict[str, list[str]]({member: [] for member in members})
     addresses |= {
         e.id: [a for node in e.nodes for a in node.addresses] for e in file.members if e.id in members
@@ -186,13 +186,13 @@ def rule_warnings(file: CoalitionFile) -> list[FileWarning]:
     if epoch is None:
         return []
     policies, taxonomy, body = policies_of(file, epoch), taxonomy_of(file, epoch), epoch_of(epoch)
-    found: list[FileWarning] = []
+    warnings: list[FileWarning] = []
     for name, policy in policies.items():
         names = PolicyNames.of(
-            policy, taxonomy, body, [each for each in policies.values() if each is not policy]
+            policy, taxonomy, body, [other for other in policies.values() if other is not policy]
         )
-        found += warnings_among(f"policy {name}", lint(policy.rules, names))
-    return found
+        warnings += warnings_among(f"policy {name}", lint(policy.rules, names))
+    return warnings
 
 
 def _class_names(taxonomy: Taxonomy | None) -> list[str]:
@@ -221,5 +221,5 @@ def _approval_warnings(
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:
-                key, said = ("releases", index, "approvals"), f"no class of authority is {name}"
-                yield warning_at(document, key, "name_unpublished", said, nearest(name, classes))
+                key, message = ("releases", index, "approvals"), f"no class of authority is {name}"
+                yield warning_at(document, key, "name_unpublished", message, nearest(name, classes))

@@ -88,7 +88,7 @@ def draft_successor(
         "publishers": tuple(
             sorted(set(changes.get("publishers", before.publishers)) - {changes.get("without", "")})
         ),
-        **_engines(before, upgrade=changes.get("upgrade", False)),
+        **_engines_after(before, upgrade=changes.get("upgrade", False)),
     }
     if changes.get("ballots") and len(wanted) < BALLOTS_FROM:
         raise ConfigError(
@@ -99,9 +99,9 @@ def draft_successor(
     parts |= {BALLOT_KEYS: (), "critical": tuple(name for name in before.critical if name != BALLOT_KEYS)}
     if (changes.get("ballots") or before.ballot_keys) and len(wanted) >= BALLOTS_FROM:
         voter = changes.get("voter")
-        own = {author.member: voter} if voter is not None else {}
+        chosen = {author.member: voter} if voter is not None else {}
         parts |= {
-            BALLOT_KEYS: tuple(_voter_of(listed[member], before, own) for member in wanted),
+            BALLOT_KEYS: tuple(_ballot_key_after(listed[member], before, chosen) for member in wanted),
             "critical": tuple(sorted({*before.critical, BALLOT_KEYS})),
         }
     if taxonomy is not None:
@@ -159,7 +159,7 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
     return suites
 
 
-def _engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
+def _engines_after(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
     if upgrade and before.engines == (engine_id(),):
         raise ConfigError(
             "the coalition judges by the newest rules that this version of Comity knows already"
@@ -171,11 +171,11 @@ def _engines(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
 
 def ballot_key_of(epoch: Epoch, member: str) -> PublicKey | None:
     """The key with which a member takes part in the ballots on the next epoch."""
-    keys = zip((each.id for each in epoch.members), epoch.ballot_keys, strict=False)
+    keys = zip((entry.id for entry in epoch.members), epoch.ballot_keys, strict=False)
     return dict(keys).get(member)
 
 
-def _voter_of(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
+def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
     """The key with which a member takes part in ballots: the same as before, or that of one of its nodes.
 
     Only the member itself can choose another one, because it has to sign that.
@@ -183,9 +183,9 @@ def _voter_of(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]
     Raises:
         ConfigError: the file lists no node of the member.
     """
-    found = chosen.get(entry.id, ballot_key_of(before, entry.id))
-    if found is not None:
-        return found
+    key = chosen.get(entry.id, ballot_key_of(before, entry.id))
+    if key is not None:
+        return key
     if not entry.nodes:
         raise ConfigError(
             f"the coalition file lists no node of {entry.id}, and ballots need one of each member"
@@ -265,13 +265,13 @@ def draft_keys(
     return completed(drafted)
 
 
-def card_in(held: CoalitionFile, given: CoalitionFile, card: Card) -> Card:
+def card_in(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
     """The card of a home, with the organization key that a newer epoch gives.
 
     The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
     organization, the card stays as it is. A later check refuses it.
     """
-    before, after = held.keys_of(card.member), given.keys_of(card.member)
+    before, after = held.keys_of(card.member), newer.keys_of(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:
         return card
     return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

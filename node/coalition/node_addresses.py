@@ -23,7 +23,7 @@ def stated_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:
     now = core.clock.now()
     return {
         node: tuple(filter(_can_be_dialled, record.body.addresses)) if now < record.body.not_after else ()
-        for node, record in _newest(core).items()
+        for node, record in _newest_by_node(core).items()
         if not record.header.at < record.body.not_after <= now
     }
 
@@ -59,30 +59,30 @@ def state_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:
     certificate = core.holdings.get(author.authority, NodeCertificate)
     if certificate is None or core.is_set_back or core.identity.member not in core.holdings.epoch.members:
         return
-    said = _newest(core).get(core.identity.node)
+    stated = _newest_by_node(core).get(core.identity.node)
     until = certificate.body.not_after
     if not addresses:
-        if said is None or said.body.not_after <= now:
+        if stated is None or stated.body.not_after <= now:
             return
-        addresses, until = said.body.addresses, now
-    if said is None or (said.body.addresses, said.body.not_after) != (addresses, until):
+        addresses, until = stated.body.addresses, now
+    if stated is None or (stated.body.addresses, stated.body.not_after) != (addresses, until):
         body = Address(salt=NO_SALT, addresses=addresses, not_after=until)
         # The time is a number that a restored node has not used.
-        number = max(now, said.header.number + 1) if said is not None else now
+        number = max(now, stated.header.number + 1) if stated is not None else now
         core.publish([author.write("address", body, now, name="address", number=number)])
 
 
-def _newest(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
+def _newest_by_node(core: CoalitionCore) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
-    found: dict[str, VerifiedRecord[Address]] = {}
+    by_node: dict[str, VerifiedRecord[Address]] = {}
     for record in core.holdings.every(Address):
         certificate = core.holdings.get(record.authority, NodeCertificate)
         if certificate is None or core.holdings.state.rivals(record):
             continue
-        before = found.get(certificate.body.node)
+        before = by_node.get(certificate.body.node)
         if before is None or before.header.number < record.header.number:
-            found[certificate.body.node] = record
-    return found
+            by_node[certificate.body.node] = record
+    return by_node
 
 
 def _can_be_dialled(address: str) -> bool:

@@ -125,39 +125,39 @@ def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
         table: the name of the asset. It can say that each row is a person.
     """
     words = {column: _words(column) for column in columns}
-    found = {column: _holds(said, _PATTERNS) for column, said in words.items()}
+    kinds = {column: _kind_of(parts, _PATTERNS) for column, parts in words.items()}
     about = _words(table.rpartition("/")[2])
-    if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(found.values()):
-        found |= {
-            column: found[column] or _holds(said, _PATTERNS_OF_PERSONS) for column, said in words.items()
+    if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(kinds.values()):
+        kinds |= {
+            column: kinds[column] or _kind_of(parts, _PATTERNS_OF_PERSONS) for column, parts in words.items()
         }
-    return {column: what for column, what in found.items() if what}
+    return {column: what for column, what in kinds.items() if what}
 
 
 def looking_personal(table: str, columns: Collection[str]) -> list[str]:
     """The columns to point out to a reader. A wrong hint costs little, so `name` counts in any table."""
-    found = personal_columns(table, columns)
-    return [each for each in columns if each in found or _words(each) == ["name"]]
+    personal = personal_columns(table, columns)
+    return [column for column in columns if column in personal or _words(column) == ["name"]]
 
 
-def _folded(text: str) -> str:
+def _unaccented(text: str) -> str:
     """A text without accents."""
     folded = text.replace("ß", "ss").replace("ø", "o").replace("Ø", "O").replace("ł", "l")
-    return "".join(each for each in normalize("NFKD", folded) if not combining(each))
+    return "".join(char for char in normalize("NFKD", folded) if not combining(char))
 
 
 def _words(name: str) -> list[str]:
     """The words of a name in lower case, without accents and digits."""
-    return [word.lower() for word in _WORDS.findall(_folded(name))]
+    return [word.lower() for word in _WORDS.findall(_unaccented(name))]
 
 
-_PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_folded(names)})") for what, names in _CLEAR.items()}
+_PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_unaccented(names)})") for what, names in _CLEAR.items()}
 _PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
 _TELLING: Final = frozenset(("the name of a person", "a date of birth"))
 """A table with such a column is one of persons."""
 
 
-def _holds(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
+def _kind_of(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
     while len(words) > 1 and words[-1] in _BEHIND:
         words = words[:-1]
     if not _COUNTED.isdisjoint(words) or words[:1] == ["n"]:

@@ -165,10 +165,10 @@ def _require_kept(
     replaced = sorted({*map(column_spelled, line.columns), *of_class})
     for name in (name for name in replaced if name.casefold() not in listed):
         origins = [
-            f"the class {given} from {other.pattern}"
+            f"the class {column_class} from {other.pattern}"
             for position, other in enumerate(policy.assets)
             if other.classed() and (passing := dropped - dropped_in(position))
-            for given in sorted(classes_in(other, name) & passing)
+            for column_class in sorted(classes_in(other, name) & passing)
         ]
         if assets:
             is_dropped = any(_drops(asset, name) for asset in assets)
@@ -195,9 +195,7 @@ def _columns_to_write(
         )
 
     def class_of(name: str) -> str:
-        classes = (
-            given for entry in source.policy.assets for given in classes_in(entry, column_spelled(name))
-        )
+        classes = (kind for entry in source.policy.assets for kind in classes_in(entry, column_spelled(name)))
         return min(set(classes) - {DROPPED}, default=PLAIN)
 
     pairs = ", ".join(f"{quote(name)} = {quote(class_of(name))}" for name in dict.fromkeys(names))

@@ -102,8 +102,8 @@ class MadeTable(msgspec.Struct, frozen=True):
             places[f"its IO manager {self.store[0]}"] = re.sub(
                 r"([a-z])([A-Z])", r"\1_\2", " ".join(self.store)
             )
-        found = ((where, _LEAVING.search(text.lower())) for where, text in places.items())
-        return next((f"the word {match[2]} in {where}" for where, match in found if match), "")
+        matches = ((where, _LEAVING.search(text.lower())) for where, text in places.items())
+        return next((f"the word {match[2]} in {where}" for where, match in matches if match), "")
 
     def is_elsewhere(self) -> bool:
         """Whether it is kept by a service, where others might read it."""
@@ -187,13 +187,13 @@ class Proposal:
 
     def entry(self, listed: frozenset[bytes]) -> str:
         """Its entry in the policy."""
-        comments = "".join(f"# {_plain(line)}\n" for line in self._why())
+        comments = "".join(f"# {_plain(line)}\n" for line in self._comments())
         names = self.named(listed)
         named = f"column_classes = {{ personal = [{', '.join(map(quote, names))}] }}\n"
         data_class = "outgoing" if self.is_outgoing else "internal"
         return comments + _entry(self.table.asset, data_class) + named * bool(names)
 
-    def _why(self) -> Iterator[str]:
+    def _comments(self) -> Iterator[str]:
         if self.leaves:
             yield f"It probably leaves the organization: {self.leaves}."
         if self.leaves and self.table.tableless:
@@ -229,47 +229,50 @@ def _listed_keys(proposals: Iterable[Proposal]) -> frozenset[bytes]:
 
 def _personal_list(proposals: Iterable[Proposal]) -> str:
     """The names that are personal in every outgoing asset: those of the project, and the usual ones."""
-    own = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
+    of_project = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
     usual = fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")
-    return f"{_NAMES}personal = [\n{own}{usual},\n]\n"
+    return f"{_NAMES}personal = [\n{of_project}{usual},\n]\n"
 
 
 def _followed(proposals: Sequence[Proposal]) -> list[Proposal]:
     """The proposals, with the personal columns followed to the assets that leave."""
-    by_asset = {each.table.asset: each for each in proposals}
+    by_asset = {proposal.table.asset: proposal for proposal in proposals}
     arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
     listed = _listed_keys(proposals)
-    for export in (each for each in proposals if each.leaves):
-        nearest = [export, *_above(export, by_asset, stops=True)]
+    for export in (proposal for proposal in proposals if proposal.leaves):
+        nearest = [export, *_ancestors(export, by_asset, stops=True)]
         names = (
             name
-            for each in nearest
-            for name in each.table.columns or each.table.mentioned
-            if name in each.personal or _is_listed(name, listed if each.known else listed - _WILDCARD_KEYS)
+            for origin in nearest
+            for name in origin.table.columns or origin.table.mentioned
+            if name in origin.personal
+            or _is_listed(name, listed if origin.known else listed - _WILDCARD_KEYS)
         )
         arriving[export.table.asset] = tuple(dict.fromkeys(names))
-        above = _above(export, by_asset)
+        above = _ancestors(export, by_asset)
         # Without a renaming that Comity can follow, the names in the entry of the export do the same.
-        for source in above if any(each.table.traced for each in above) else ():
+        for source in above if any(ancestor.table.traced for ancestor in above) else ():
             reaches[source.table.asset] += [export.table.asset] * bool(source.personal)
     return [
-        replace(each, arriving=arriving.get(asset, ()), reaches=tuple(reaches[asset]))
-        for asset, each in by_asset.items()
+        replace(proposal, arriving=arriving.get(asset, ()), reaches=tuple(reaches[asset]))
+        for asset, proposal in by_asset.items()
     ]
 
 
-def _above(proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool = False) -> list[Proposal]:
+def _ancestors(
+    proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool = False
+) -> list[Proposal]:
     """The assets of the project that an asset is made from, over any number of steps.
 
     Args:
         stops: whether the search ends at assets whose columns are known.
     """
-    found, seen = [proposal], {proposal.table.asset}
-    for ancestor in found:
+    queue, seen = [proposal], {proposal.table.asset}
+    for ancestor in queue:
         new = [] if stops and ancestor.known else sorted(by_asset.keys() & set(ancestor.table.parents) - seen)
         seen.update(new)
-        found.extend(by_asset[name] for name in new)
-    return found[1:]
+        queue.extend(by_asset[name] for name in new)
+    return queue[1:]
 
 
 def proposed_files(
@@ -284,7 +287,7 @@ def proposed_files(
     stores = Counter(table.store[0] for table in tables if table.store)
     usual = {store for store, count in stores.items() if 2 * count > len(tables)}
     proposals = _followed([Proposal.of(table, usual) for table in tables])
-    notable = [each for each in proposals if each.personal or each.leaves or each.may_leave]
+    notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]
     if any(table.external_effect for table in tables):
@@ -298,7 +301,7 @@ def proposed_files(
 
 def shared_files(patterns: Iterable[str], purpose: str) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
-    entries = (f'[[assets]]\npattern = {quote(each)}\ndata_class = "outgoing"\n' for each in patterns)
+    entries = (f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n' for pattern in patterns)
     policy = [_POLICY.replace('"operations"', quote(purpose)), _personal_list(()), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
@@ -307,21 +310,21 @@ def shared_files(patterns: Iterable[str], purpose: str) -> dict[str, str]:
     }
 
 
-def _entries(notable: Sequence[Proposal], made: Collection[str], read: Collection[str]) -> list[str]:
+def _entries(notable: Sequence[Proposal], written: Collection[str], read: Collection[str]) -> list[str]:
     """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
-    named, outside = {each.table.asset for each in notable}, set(read).difference(made)
-    others = [*_covering(made, outside)] if made else ["**"]
-    prefixes = [each for each in _EXPORTS if not any(name.startswith(f"{each}/") for name in outside)]
+    named, outside = {proposal.table.asset for proposal in notable}, set(read).difference(written)
+    others = [*_covering_paths(written, outside)] if written else ["**"]
+    prefixes = [prefix for prefix in _EXPORTS if not any(name.startswith(f"{prefix}/") for name in outside)]
     listed = _listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
-    entries = [each.entry(listed) for each in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
+    entries = [p.entry(listed) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
     entries += [
-        f"# Later assets below {each}/ leave, too.\n{_entry(f'{each}/**', 'outgoing')}"
-        for each in prefixes[:1]
+        f"# Later assets below {prefix}/ leave, too.\n{_entry(f'{prefix}/**', 'outgoing')}"
+        for prefix in prefixes[:1]
     ]
     last = len(entries)
-    named.update(f"{each}/**" for each in prefixes[:1])
-    entries += [_entry(each) for each in others if each not in named]
+    named.update(f"{prefix}/**" for prefix in prefixes[:1])
+    entries += [_entry(path) for path in others if path not in named]
     if len(entries) > ENTRIES_MAX:
         left, kept = len(entries) - ENTRIES_MAX, entries[last - 1 : last] * (last > ENTRIES_MAX)
         entries[ENTRIES_MAX - len(kept) :] = [
@@ -337,8 +340,8 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
     """
     _, notable = proposed_files(tables, ())
-    proposals = {each.table.asset: each for each in notable}
-    paths = [(each.pattern.partition("/")[2], each) for each in policy.assets]
+    proposals = {proposal.table.asset: proposal for proposal in notable}
+    paths = [(entry.pattern.partition("/")[2], entry) for entry in policy.assets]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
     entries, restricted = list[str](), False
@@ -352,7 +355,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
         added += [proposal] if proposal is not None else []
         restricted |= proposal is not None and proposal.is_outgoing
     if restricted and not any(
-        each.data_class == "outgoing" and each.column_classes for each in policy.assets
+        rule.data_class == "outgoing" and rule.column_classes for rule in policy.assets
     ):
         entries.insert(0, _personal_list(notable))
     elif lacking := _unlisted(added):
@@ -379,21 +382,21 @@ def _entry(path: str, data_class: str = "internal") -> str:
     return f'[[assets]]\npattern = {quote(f"*/{path}")}\ndata_class = "{data_class}"\n'
 
 
-def _covering(made: Collection[str], read: Collection[str]) -> Iterator[str]:
+def _covering_paths(written: Collection[str], read: Collection[str]) -> Iterator[str]:
     """The fewest patterns that match all assets that are made, and none that is only read."""
     if not read:
         yield "**"
         return
     inside: defaultdict[str, tuple[list[str], list[str]]] = defaultdict(lambda: ([], []))
-    for assets, place in ((made, 0), (read, 1)):
-        for name, slash, rest in (each.partition("/") for each in sorted(assets)):
+    for assets, place in ((written, 0), (read, 1)):
+        for name, slash, rest in (asset.partition("/") for asset in sorted(assets)):
             if slash:
                 inside[name][place].append(rest)
             elif place == 0:
                 yield name
-    for name, (made_there, read_there) in inside.items():
-        if made_there:
-            yield from (f"{name}/{each}" for each in _covering(made_there, read_there))
+    for name, (written_there, read_there) in inside.items():
+        if written_there:
+            yield from (f"{name}/{pattern}" for pattern in _covering_paths(written_there, read_there))
 
 
 def _plain(text: str) -> str:

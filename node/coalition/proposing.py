@@ -77,8 +77,10 @@ def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
     core.publish((r for r in known if r.header.member != own), own=False)
     if form.until or form.reason:
         parameters = {UNTIL: form.until, REASON: form.reason}
-        _remark(core, draft.id, PROPOSED, {name: value for name, value in parameters.items() if value})
-    return proposed(core, _draft(core, draft.id))
+        _publish_comment(
+            core, draft.id, PROPOSED, {name: value for name, value in parameters.items() if value}
+        )
+    return proposed(core, _open_draft(core, draft.id))
 
 
 def withdraw(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
@@ -88,10 +90,10 @@ def withdraw(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
         Refused: there is no such proposal, or the reason is not a code.
     """
     _require_reason(reason)
-    found = _draft(core, draft)
-    code = WITHDRAWN if found.verified.member == core.identity.member else DECLINED
-    _remark(core, draft, code, {REASON: reason} if reason else {})
-    return proposed(core, found)
+    proposal = _open_draft(core, draft)
+    code = WITHDRAWN if proposal.verified.member == core.identity.member else DECLINED
+    _publish_comment(core, draft, code, {REASON: reason} if reason else {})
+    return proposed(core, proposal)
 
 
 def proposals(core: CoalitionCore) -> list[EpochProposal]:
@@ -101,26 +103,26 @@ def proposals(core: CoalitionCore) -> list[EpochProposal]:
 
 def proposed(core: CoalitionCore, draft: Draft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
-    newest, said = core.holdings.newest, proposal_of(core.holdings, draft.verified)
+    newest, news = core.holdings.newest, proposal_of(core.holdings, draft.verified)
     body, own = draft.verified.body, core.identity.member
     signed = signers_of(draft.record, newest.body, body)
     missing = signers_missing(newest.body, body, draft.record)
-    over = said.withdrawn or core.clock.now() >= said.until
+    over = news.withdrawn or core.clock.now() >= news.until
     return {
         "epoch": draft.record.header.number,
         "draft": draft.record.id.hex(),
         "member": draft.verified.member,
         "drafted": draft.started,
-        "until": said.until,
-        "reason": said.reason,
-        "state": "withdrawn" if said.withdrawn else "ended" if over else "signing" if missing else "ballot",
+        "until": news.until,
+        "reason": news.reason,
+        "state": "withdrawn" if news.withdrawn else "ended" if over else "signing" if missing else "ballot",
         "signed": signed,
         "missing": list(missing),
         "needed": newest.quorum if newest.has_ballots else len(newest.members),
         "awaited": [] if missing or over else _awaited(newest, core.holdings.ballots),
-        "declined": dict(sorted(said.declined.items())),
+        "declined": dict(sorted(news.declined.items())),
         "changes": _changes(core, newest.body, body),
-        "yours": not over and own not in signed and own not in said.declined,
+        "yours": not over and own not in signed and own not in news.declined,
     }
 
 
@@ -150,11 +152,11 @@ def _policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None
             return None
         policy, name = record.body, record.header.name
         for rule in read_statements(policy.rules).statements:
-            ids = (each.value for each in rule.annotations if each.name.text == "id")
-            known = next((each.text.strip('"') for each in ids if each is not None), "")
+            ids = (note.value for note in rule.annotations if note.name.text == "id")
+            known = next((token.text.strip('"') for token in ids if token is not None), "")
             parts[f"rule {named(f'{name}/{known}')}"] = rule.text
-        parts |= {f"asset {named(f'{name}/{each.pattern}')}": each for each in policy.assets}
-        parts |= {f"purpose {named(f'{name}/{each.name}')}": each for each in policy.purposes}
+        parts |= {f"asset {named(f'{name}/{entry.pattern}')}": entry for entry in policy.assets}
+        parts |= {f"purpose {named(f'{name}/{entry.name}')}": entry for entry in policy.purposes}
     return parts
 
 
@@ -162,21 +164,21 @@ def _have_changed(
     core: CoalitionCore, kind: str, before: tuple[bytes, ...], after: tuple[bytes, ...]
 ) -> bool:
     """Whether records of governance say something else. A draft signs them anew, so their digests always differ."""
-    old, new = ([core.holdings.with_body(kind, digest) for digest in each] for each in (before, after))
+    old, new = ([core.holdings.with_body(kind, digest) for digest in digests] for digests in (before, after))
     if None in old or None in new:
         return before != after
-    said = [{r.header.name: replace(r.body, salt=NO_SALT) for r in each if r} for each in (old, new)]
-    return said[0] != said[1]
+    bodies = [{r.header.name: replace(r.body, salt=NO_SALT) for r in records if r} for records in (old, new)]
+    return bodies[0] != bodies[1]
 
 
 def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedChange]:
     """Summarize the changes of an epoch. `comity coalition show` has every rule."""
     old, new = ({member.id: member for member in epoch.members} for epoch in (before, after))
-    found = [("joins", each, f"{each} joins") for each in sorted(new.keys() - old.keys())]
-    found += [("leaves", each, f"{each} leaves") for each in sorted(old.keys() - new.keys())]
+    changes = [("joins", name, f"{name} joins") for name in sorted(new.keys() - old.keys())]
+    changes += [("leaves", name, f"{name} leaves") for name in sorted(old.keys() - new.keys())]
     kept = sorted(old.keys() & new.keys())
-    found += [
-        ("keys", each, f"{each} has other keys or namespaces") for each in kept if old[each] != new[each]
+    changes += [
+        ("keys", name, f"{name} has other keys or namespaces") for name in kept if old[name] != new[name]
     ]
     differ = _policy_changes(core, before, after)
     policies_change = _have_changed(core, "policy", before.policies, after.policies)
@@ -190,11 +192,11 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
         ("quorum", before.quorum != after.quorum, "another number of votes decides"),
         ("publishers", before.publishers != after.publishers, "other members publish reference values"),
     )
-    found += [(what, "", message) for what, has_changed, message in parts if has_changed]
-    return [{"what": what, "member": member, "message": message} for what, member, message in found]
+    changes += [(what, "", message) for what, has_changed, message in parts if has_changed]
+    return [{"what": what, "member": member, "message": message} for what, member, message in changes]
 
 
-def _draft(core: CoalitionCore, draft: bytes) -> Draft:
+def _open_draft(core: CoalitionCore, draft: bytes) -> Draft:
     for candidate in core.choosing.drafts:
         if candidate.record.id == draft:
             return candidate
@@ -207,7 +209,7 @@ def _require_reason(reason: str) -> None:
         require_code("the reason", reason)
 
 
-def _remark(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
+def _publish_comment(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
     core.publish([core.identity.author.write("comment", body, core.clock.now(), subject=(draft,))])
 

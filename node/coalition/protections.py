@@ -89,13 +89,13 @@ class Protections:
     @classmethod
     def of(cls, rules: str, entry: AssetRule, asset: str, classes: Iterable[str]) -> Protections:
         """Read some rules for an asset, which may have columns of some classes."""
-        result, classes = cls(entry), sorted(classes)
+        protections, classes = cls(entry), sorted(classes)
         premises = {action: Premises(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
         for written, patterns in _forbids_in(rules):
             for action in written.rule.actions if all(meets(pattern, name) for pattern in patterns) else ():
-                result._add(written, premises[action], asset, classes)
-        return result
+                protections._add(written, premises[action], asset, classes)
+        return protections
 
     def _add(self, written: ParsedRule, premises: Premises, asset: str, classes: Sequence[str]) -> None:
         known = {

@@ -198,11 +198,11 @@ def compile_lines(
     Raises:
         ConfigError: naming the line and the cause.
     """
-    result = Lines(document, written)
+    output = Lines(document, written)
     for position, (entry, asset) in enumerate(zip(entries, assets, strict=True)):
         lines = [Line(position, verb, _by_name(value)) for verb in _VERBS if (value := getattr(entry, verb))]
-        result.assets += (_Entry(result, asset, lines).compiled() if lines else asset,)
-    return result
+        output.assets += (_Compiler(output, asset, lines).compiled() if lines else asset,)
+    return output
 
 
 def _by_name(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping[str, Any]:
@@ -211,7 +211,7 @@ def _by_name(value: Mapping[str, Any] | tuple[str, ...] | GroupEntry) -> Mapping
     return dict.fromkeys(value) if isinstance(value, tuple) else value
 
 
-class _Entry:
+class _Compiler:
     def __init__(self, result: Lines, entry: AssetRule, lines: Sequence[Line]) -> None:
         self._result, self._entry, self._lines, self._document = result, entry, lines, result.document
         classes = {column.column_class for column in entry.classed()}
@@ -254,7 +254,7 @@ class _Entry:
                         line.key, f"{name!r:.80} stands in `{other}`, too: keep one of them"
                     )
 
-    def _give(self, name: str, column_class: str) -> None:
+    def _give_class(self, name: str, column_class: str) -> None:
         """Give a class to a name, in `columns` if they list it."""
         entry, key = self._entry, key_in_policy(name)
         is_wildcard = name.startswith(WILDCARD)
@@ -268,7 +268,7 @@ class _Entry:
 
     def _drop(self, line: Line) -> None:
         for name in line.columns:
-            self._give(column_spelled(name), DROPPED)
+            self._give_class(column_spelled(name), DROPPED)
         classes = [*([DROPPED] if line.columns else []), *line.classes]
         self._dropped.update(classes)
         tests = " || ".join(f'resource.column_class == "{name}"' for name in classes)
@@ -283,7 +283,7 @@ class _Entry:
             classes = classes_in(self._entry, next(listed, name))
             if classes <= self._dropped:
                 self._require_unused(line, classes, of_lines=True)
-                self._give(name, PLAIN)
+                self._give_class(name, PLAIN)
             elif classes & self._dropped:
                 text = f"{name} has the classes {', '.join(sorted(classes))}, and would lose all of them: give it one"
                 raise self._document.error(line.key, text)
@@ -331,7 +331,7 @@ class _Entry:
             alike = Line(
                 line.position, line.verb, {name: own for name, own in line.values.items() if own == value}
             )
-            code, manner = REPLACING.get(line.verb, line.verb), self._manner(line, value)
+            code, manner = REPLACING.get(line.verb, line.verb), self._parameters(line, value)
             yield from (
                 _term(code, {"class": self._renamed.get(name, name), **manner}) for name in alike.classes
             )
@@ -340,7 +340,9 @@ class _Entry:
             else:
                 yield from (_term(code, {"column": column_in_term(name), **manner}) for name in alike.columns)
 
-    def _manner(self, line: Line, value: str | int | Coarseness | ListEntry | None) -> dict[str, Parameter]:
+    def _parameters(
+        self, line: Line, value: str | int | Coarseness | ListEntry | None
+    ) -> dict[str, Parameter]:
         """The parameters of an obligation that do not name columns."""
         if value is None or (value == "" and line.verb == "mask"):
             return {}

@@ -23,8 +23,8 @@ _OTHER_CODE: Final = frozenset({"node_modules", "site-packages", "tests", "venv"
 
 def scripted_tables(folder: Path) -> list[MadeTable]:
     """The outputs that `with comity.step(...)` names in plain strings, each with the strings of its block."""
-    found = {table.asset: table for path in _scripts(folder) for table in _tables_in(path)}
-    return [found[name] for name in sorted(found) if has_form(f"a.example/{asset_spelled(name)}", AssetId)]
+    tables = {table.asset: table for path in _scripts(folder) for table in _tables_in(path)}
+    return [tables[name] for name in sorted(tables) if has_form(f"a.example/{asset_spelled(name)}", AssetId)]
 
 
 def _scripts(folder: Path) -> Iterator[Path]:
@@ -69,7 +69,7 @@ def _assets(listed: ast.expr, values: Mapping[str, ast.expr]) -> tuple[str, ...]
 
     listed = value_of(listed)
     entries = map(value_of, listed.elts if isinstance(listed, ast.List | ast.Tuple) else [])
-    firsts = (each.args[0] if isinstance(each, ast.Call) and each.args else each for each in entries)
+    firsts = (entry.args[0] if isinstance(entry, ast.Call) and entry.args else entry for entry in entries)
     return tuple(filter(None, map(_text, firsts)))
 
 

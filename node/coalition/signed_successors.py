@@ -149,7 +149,7 @@ def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]
     """
     begins = named if isinstance(named, str) else _newest_in(named)
     noted = [
-        each for each in _read(home.signed_successors).values() if begins and each.draft.startswith(begins)
+        note for note in _read(home.signed_successors).values() if begins and note.draft.startswith(begins)
     ]
     if len(noted) != 1:
         raise ConfigError(
@@ -157,8 +157,8 @@ def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]
         )
     (kept,) = noted
     places = home.coalitions()
-    joined = {epoch.id.hex() for each in places for epoch in read_coalition(each.coalition).epochs}
-    proposed = {_newest_in(path) for each in places for path in each.proposals.glob("*.toml")}
+    joined = {epoch.id.hex() for place in places for epoch in read_coalition(place.coalition).epochs}
+    proposed = {_newest_in(path) for place in places for path in place.proposals.glob("*.toml")}
     if kept.sent or kept.draft in joined | proposed:
         how = (
             "this node has joined that configuration version"
@@ -179,12 +179,12 @@ def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
     path = home.signed_successors
     with _alone(path):
         signed = _read(path)
-        if any(each.sent for each in signed.values() if each.draft == draft):
+        if any(note.sent for note in signed.values() if note.draft == draft):
             raise ConfigError(f"the signature under the draft {draft[:16]} has just been given to the node")
         for file in files:
             file.unlink(missing_ok=True)
             sync_folder(file.parent)
-        _write(path, {before: each for before, each in signed.items() if each.draft != draft})
+        _write(path, {before: note for before, note in signed.items() if note.draft != draft})
 
 
 def _newest_in(path: Path) -> str:

@@ -177,10 +177,10 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
 
 
 def table_doubts(
-    policy: Policy, every: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
+    policy: Policy, policies: Iterable[Policy], members: Sequence[str], classes: Sequence[str]
 ) -> Iterator[Doubt]:
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
-    released = [[release.data_class for release in other.releases] for other in every if other.releases]
+    released = [[release.data_class for release in other.releases] for other in policies if other.releases]
     for place, terms in enumerate(policy.tables):
         for name in (name for name in terms.askers if members and name not in members):
             yield Doubt(

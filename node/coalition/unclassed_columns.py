@@ -57,14 +57,14 @@ def unclassed_columns(
     }
     reasons |= {name: f"its values look like {kind}" for name, kind in contacts.items()}
     if reasons:
-        said = first_of([f"{name} ({why})" for name, why in reasons.items()])
-        yield {"asset": asset, "columns": list(reasons), "message": f"no class reaches {said}"}
+        listed = first_of([f"{name} ({why})" for name, why in reasons.items()])
+        yield {"asset": asset, "columns": list(reasons), "message": f"no class reaches {listed}"}
 
 
 def classes_end(asset: str, source: str) -> LeftOpen:
     """Say that an asset without an entry does not pass the classes of its columns on."""
-    said = f"no pattern matches it, so the classes that it has from {source} can end here"
-    return {"asset": asset, "columns": [], "message": said}
+    message = f"no pattern matches it, so the classes that it has from {source} can end here"
+    return {"asset": asset, "columns": [], "message": message}
 
 
 def in_policy(policy: Policy) -> Iterator[LeftOpen]:
@@ -73,16 +73,16 @@ def in_policy(policy: Policy) -> Iterator[LeftOpen]:
     for rule in policy.assets:
         lowered = [c.name for c in rule.columns if c.column_class == PLAIN and column_key(c.name) in classed]
         if lowered:
-            said = first_of([f"{column_as_written(name)} ({classed[column_key(name)]})" for name in lowered])
+            text = first_of([f"{column_as_written(name)} ({classed[column_key(name)]})" for name in lowered])
             columns = [column_as_written(name) for name in lowered]
             yield {
                 "asset": rule.pattern,
                 "columns": columns,
-                "message": f"its entry lowers {said} to {PLAIN}",
+                "message": f"its entry lowers {text} to {PLAIN}",
             }
     if classed and all(rule.pattern.partition("/")[2] != "**" for rule in policy.assets):
-        said = "no entry has this pattern, so the classes of columns end at the first asset that no pattern matches"
-        yield {"asset": "*/**", "columns": [], "message": said}
+        text = "no entry has this pattern, so the classes of columns end at the first asset that no pattern matches"
+        yield {"asset": "*/**", "columns": [], "message": text}
 
 
 def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> Iterator[LeftOpen]:
@@ -100,29 +100,29 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         ) from exc
     classed: dict[str, set[bytes]] = {}
     elsewhere = names_classed(policy.assets)
-    for table in (by_id[each] for each in order):
-        asset, said = entries.whole(table.asset), table.described()
+    for table in (by_id[table_id] for table_id in order):
+        asset, traced = entries.whole(table.asset), table.described()
         index = entries.applying_to(asset)
         listed = entries.rules[index].columns if index is not None else ()
         named = entries.rules[index].column_classes if index is not None else ()
-        parent = next((by_id[each].asset for each in table.parents if classed[each]), "")
-        keys = set[bytes]().union(*(classed[each] for each in table.parents))
-        keys.update(key_in_policy(each.name) for each in named)
+        parent = next((by_id[source].asset for source in table.parents if classed[source]), "")
+        keys = set[bytes]().union(*(classed[source] for source in table.parents))
+        keys.update(key_in_policy(column.name) for column in named)
         keys |= {
             _key(name)
-            for name, read in said.sources.items()
-            if (keys and ALL_COLUMNS in read) or any(_has(each, keys) for each in read)
+            for name, read in traced.sources.items()
+            if (keys and ALL_COLUMNS in read) or any(_has(column, keys) for column in read)
         }
         if listed:
-            keys = {column_key(each.name) for each in listed if each.column_class != PLAIN}
-        classed[table.id] = keys | {_key(name) for name, given in said.classes.items() if given != PLAIN}
+            keys = {column_key(column.name) for column in listed if column.column_class != PLAIN}
+        classed[table.id] = keys | {_key(name) for name, kind in traced.classes.items() if kind != PLAIN}
         if parent and index is None:
             yield classes_end(asset, parent)
         if listed:
             continue
-        if parent and not said.complete:
-            then = "may have it refused" if said.is_checked else "may lose their class"
+        if parent and not traced.complete:
+            then = "may have it refused" if traced.is_checked else "may lose their class"
             unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
             yield {"asset": asset, "columns": [], "message": unread}
-        names = [name for name in table.columns if name not in said.classes and not _has(name, keys)]
+        names = [name for name in table.columns if name not in traced.classes and not _has(name, keys)]
         yield from unclassed_columns(elsewhere, asset, names, {})

@@ -120,8 +120,8 @@ def require_author(file: CoalitionFile) -> None:
         return
     header = file.draft.header
     members = epoch_of(file.epochs[-1] if file.epochs else file.draft).members
-    own = {key_id(key) for member in members if member.id == header.member for key in member.keys}
-    if header.key not in own or header.key not in {signature.key for signature in file.draft.signatures}:
+    keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
+    if header.key not in keys or header.key not in {signature.key for signature in file.draft.signatures}:
         raise ConfigError(
             f"epoch {header.number} names {header.member} as its author, but {header.member} has not signed it, so "
             "somebody else has made it. Do not sign it, and ask the sender where it comes from"
@@ -145,7 +145,7 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
     member = epoch.members.get(card.member)
     if member is None:
         raise ConfigError(
-            f"{card.member} is not a member of epoch {epoch.number}{_waiting_for(file, card.member)}"
+            f"{card.member} is not a member of epoch {epoch.number}{_admission_hint(file, card.member)}"
         )
     if card.organization_key not in member.keys:
         raise ConfigError(f"epoch {epoch.number} gives {card.member} another organization key than this node")
@@ -176,13 +176,13 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
     return holdings
 
 
-def _waiting_for(file: CoalitionFile, member: str) -> str:
+def _admission_hint(file: CoalitionFile, member: str) -> str:
     """Say how an organization that is not in the newest epoch becomes a member."""
     todo = "a member can admit it with `comity coalition admit CARD`, and then all members sign"
     if file.draft is None:
         return f"; {todo}"
     drafted = f"; epoch {file.draft.header.number} is being signed"
-    if member not in {each.id for each in epoch_of(file.draft).members}:
+    if member not in {entry.id for entry in epoch_of(file.draft).members}:
         return f"{drafted}, without {member}: {todo}"
     unsigned = ", ".join(draft_unsigned(file))
     return f"{drafted}, which makes it a member. Still to sign, with `comity coalition sign FILE`: {unsigned}"
@@ -203,6 +203,6 @@ def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
             f"the file is older than this node: it ends at epoch {len(file.epochs) - 1}, and this node knows epoch"
             f" {len(held.epochs) - 1}. Get a newer file from a member"
         )
-    for known, given in zip(held.epochs, file.epochs, strict=False):
-        if known.id != given.id:
+    for known, offered in zip(held.epochs, file.epochs, strict=False):
+        if known.id != offered.id:
             raise ConfigError(f"the file has another epoch {known.header.number} than this node")

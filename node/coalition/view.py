@@ -54,7 +54,7 @@ def standing_of(file: CoalitionFile) -> Plain:
         "members": _members(file, standing, newest) if newest is not None else [],
         "unsigned": list(standing.unsigned),
         "ballot": file.draft is not None and is_by_ballot(file.draft),
-        "needed": _needed(file),
+        "needed": _signatures_needed(file),
         "own_missing": _own_missing(file),
         "uncertified": list(standing.uncertified),
         "missing": list(standing.missing),
@@ -68,7 +68,7 @@ def standing_of(file: CoalitionFile) -> Plain:
     }
 
 
-def _needed(file: CoalitionFile) -> int:
+def _signatures_needed(file: CoalitionFile) -> int:
     """How many members of the newest epoch have to sign the draft; 0 if there is none."""
     if file.draft is None or not file.epochs:
         return 0
@@ -146,8 +146,8 @@ def _with_body(file: CoalitionFile, kind: str, digest: bytes) -> SignedRecord | 
 
 def _policies(file: CoalitionFile, body: Epoch) -> list[SignedRecord]:
     """The policies that an epoch names, in its order."""
-    found = (_with_body(file, "policy", digest) for digest in body.policies)
-    return [record for record in found if record is not None]
+    records = (_with_body(file, "policy", digest) for digest in body.policies)
+    return [record for record in records if record is not None]
 
 
 def policies_of(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Policy]:
@@ -197,7 +197,7 @@ def _policy(record: SignedRecord) -> Plain:
             for r in policy.releases
         ],
         "sealed": list(policy.sealed),
-        "recognises": [_recognition(each) for each in policy.recognises],
+        "recognises": [_recognition(entry) for entry in policy.recognises],
         "tables": [_table(terms) for terms in policy.tables],
         "text": policy.rules,
     }
@@ -234,7 +234,7 @@ def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> Plain:
         "actions": list(rule.actions),
         "always": rule.unconditional,
         "needs": [_term(need) for need in effects.needs],
-        "obliges": [_term(each) for each in effects.obliges],
+        "obliges": [_term(term) for term in effects.obliges],
         "text": written.statement.text.strip(),
     }
 
@@ -273,68 +273,68 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
 
     Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
     """
-    found: list[Plain] = []
-    found += _compared("member", "member", before["members"], after["members"])
+    rows: list[Plain] = []
+    rows += _compared("member", "member", before["members"], after["members"])
     for what in ("ballots", "quorum", "publishers", "engines"):
         if before[what] != after[what]:
-            found.append(_change(what, "", "changed", before[what], after[what]))
-    found += _compared("class", "name", before["classes"], after["classes"])
+            rows.append(_change(what, "", "changed", before[what], after[what]))
+    rows += _compared("class", "name", before["classes"], after["classes"])
     old = {policy["name"]: policy for policy in before["policies"]}
     new = {policy["name"]: policy for policy in after["policies"]}
     for name in old:
         if name not in new:
-            found.append(_change("policy", name, "removed", old[name]["text"], ""))
+            rows.append(_change("policy", name, "removed", old[name]["text"], ""))
     for name, policy in new.items():
         if name in old:
-            found += _policy_changes(old[name], policy)
+            rows += _policy_changes(old[name], policy)
         else:
-            found.append(_change("policy", name, "added", "", policy["text"]))
+            rows.append(_change("policy", name, "added", "", policy["text"]))
     # They hold for all policies, so a new or a removed policy must not hide them.
-    recognised = ([each for policy in some.values() for each in policy["recognises"]] for some in (old, new))
-    found += _compared("recognition", "coalition", *(reversed(each) for each in recognised))
-    tables = ([table for policy in some.values() for table in policy["tables"]] for some in (old, new))
-    found += _compared("table", "name", *map(reversed, tables))
-    return found
+    recognised = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
+    rows += _compared("recognition", "coalition", *(reversed(entries) for entries in recognised))
+    tables = ([table for policy in side.values() for table in policy["tables"]] for side in (old, new))
+    rows += _compared("table", "name", *map(reversed, tables))
+    return rows
 
 
 def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
     name = new["name"]
-    found = _compared("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
-    if not found and old["text"] != new["text"]:
-        found.append(
+    rows = _compared("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
+    if not rows and old["text"] != new["text"]:
+        rows.append(
             _change("rules", name, "changed", old["text"], new["text"])
             | {"note": "other comments, spaces or order; each rule stays as it was"}
         )
-    said = [[rule for rule in policy["rules"] if rule["sentence"]] for policy in (old, new)]
-    found += _compared("sentence", "id", *said, prefix=f"{name}/", text="sentence")
-    found += _compared("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
+    with_sentence = [[rule for rule in policy["rules"] if rule["sentence"]] for policy in (old, new)]
+    rows += _compared("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")
+    rows += _compared("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
     order = [[rule["pattern"] for rule in policy["assets"]] for policy in (old, new)]
     if sorted(order[0]) == sorted(order[1]) and order[0] != order[1]:
         # The first rule whose pattern matches an asset holds for it.
-        found.append(_change("order of assets", name, "changed", order[0], order[1]))
-    found += _compared("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
+        rows.append(_change("order of assets", name, "changed", order[0], order[1]))
+    rows += _compared("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
     for what in ("weight_min", "observation_weight", "observers", "releases", "sealed"):
         if old[what] != new[what]:
-            found.append(_change(what, name, "changed", old[what], new[what]))
-    return found
+            rows.append(_change(what, name, "changed", old[what], new[what]))
+    return rows
 
 
 def _compared(
     what: str, by: str, old: Iterable[Plain], new: Iterable[Plain], *, prefix: str = "", text: str = ""
 ) -> list[Plain]:
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""
-    olds, news = {each[by]: each for each in old}, {each[by]: each for each in new}
+    olds, news = {entry[by]: entry for entry in old}, {entry[by]: entry for entry in new}
 
-    def said(entry: Plain) -> Any:
+    def content(entry: Plain) -> Any:
         return entry[text] if text else {name: value for name, value in entry.items() if name != by}
 
-    found = [_change(what, prefix + key, "removed", said(olds[key]), "") for key in olds if key not in news]
+    rows = [_change(what, prefix + key, "removed", content(olds[key]), "") for key in olds if key not in news]
     for key, entry in news.items():
         if key not in olds:
-            found.append(_change(what, prefix + key, "added", "", said(entry)))
-        elif said(olds[key]) != said(entry):
-            found.append(_change(what, prefix + key, "changed", said(olds[key]), said(entry)))
-    return found
+            rows.append(_change(what, prefix + key, "added", "", content(entry)))
+        elif content(olds[key]) != content(entry):
+            rows.append(_change(what, prefix + key, "changed", content(olds[key]), content(entry)))
+    return rows
 
 
 def _change(what: str, name: str, change: str, before: Any, after: Any) -> Plain:

@@ -19,8 +19,8 @@ def warning(file: str, code: str, message: str, hint: str, line: int = 0, column
 
 def warnings_among(file: str, problems: Iterable[LintProblem]) -> list[FileWarning]:
     """Those of the problems of some rules that are no errors."""
-    found = (each for each in problems if each.severity == "warning")
-    return [warning(file, each.code, each.message, each.hint, each.line, each.column) for each in found]
+    warnings = (problem for problem in problems if problem.severity == "warning")
+    return [warning(file, w.code, w.message, w.hint, w.line, w.column) for w in warnings]
 
 
 def warning_at(document: TomlDocument, key: Key, code: str, message: str, hint: str) -> FileWarning:

@@ -118,7 +118,7 @@ class PageAccess:
         self._public = public
         self._count = count
         self._open = 0
-        self._half_said: dict[trio.CancelScope, None] = {}
+        self._stranger_reads: dict[trio.CancelScope, None] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "websocket":
@@ -137,14 +137,14 @@ class PageAccess:
 
         self._open += 1
         try:
-            own = self._origin(scope)
-            session = self._session(scope, own) if own is not None else None
+            origin = self._origin(scope)
+            session = self._session(scope, origin) if origin is not None else None
             role = session.role if session is not None else ""
-            problem = self._problem(scope, own, session)
+            problem = self._problem(scope, origin, session)
             if problem is not None:
                 await answer(guarded, *problem)
             else:
-                scope.setdefault("state", {}).update(session=session, origin=own)
+                scope.setdefault("state", {}).update(session=session, origin=origin)
                 await self._admit(session, scope, receive, guarded)
         finally:
             self._open -= 1
@@ -162,18 +162,18 @@ class PageAccess:
         return PageOrigin(f"http://{host}", self._cookie) if is_loopback_host(host) else None
 
     def _problem(
-        self, scope: Scope, own: PageOrigin | None, session: Session | None
+        self, scope: Scope, origin: PageOrigin | None, session: Session | None
     ) -> tuple[int, Problem] | None:
         """Return the status and the problem of a request that is not let through; else None."""
         path = scope["path"]
-        if own is None:
+        if origin is None:
             hint = "behind a proxy, set `address` under [page] in node.toml, and start the node again"
             return 403, Problem("host_wrong", "the page is not served under this host name", hint)
-        if not _from_own_origin(scope, own.url):
+        if not _from_own_origin(scope, origin.url):
             if self._public and self._public == _header(scope, b"origin"):
-                said = "the proxy does not pass the host name on"
+                message = "the proxy does not pass the host name on"
                 hint = "in nginx: proxy_set_header Host $http_host; in Apache: ProxyPreserveHost On"
-                return 403, Problem("host_wrong", said, hint)
+                return 403, Problem("host_wrong", message, hint)
             return 403, Problem("origin_wrong", "this request came from a page other than the node's own")
         if self._open > REQUESTS_MAX:
             return 503, Problem("busy", f"{REQUESTS_MAX} requests are open; try again when some are answered")
@@ -192,28 +192,28 @@ class PageAccess:
 
     async def _body_of_stranger(self, receive: Receive) -> bytes | None:
         """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
-        if len(self._half_said) >= STRANGERS_MAX:
-            oldest = next(iter(self._half_said))
-            del self._half_said[oldest]
+        if len(self._stranger_reads) >= STRANGERS_MAX:
+            oldest = next(iter(self._stranger_reads))
+            del self._stranger_reads[oldest]
             oldest.cancel()
         with trio.CancelScope() as scope:
-            self._half_said[scope] = None
+            self._stranger_reads[scope] = None
             try:
                 return await _body(receive)
             finally:
-                self._half_said.pop(scope, None)
+                self._stranger_reads.pop(scope, None)
         return None
 
-    def _session(self, scope: Scope, own: PageOrigin) -> Session | None:
+    def _session(self, scope: Scope, origin: PageOrigin) -> Session | None:
         key = _header(scope, KEY_HEADER)
-        held = _cookies(_header(scope, b"cookie"), own.cookie) if key else []
-        return next((found for each in held if (found := self._sessions.find(each, key)) is not None), None)
+        held = _cookies(_header(scope, b"cookie"), origin.cookie) if key else []
+        return next((match for value in held if (match := self._sessions.find(value, key)) is not None), None)
 
 
 def _header(scope: Scope, wanted: bytes) -> str:
-    found = [value for name, value in scope["headers"] if name == wanted]
+    values = [value for name, value in scope["headers"] if name == wanted]
     # If a header is there twice, neither value is used.
-    return found[0].decode("latin-1") if len(found) == 1 else ""
+    return values[0].decode("latin-1") if len(values) == 1 else ""
 
 
 def _cookies(header: str, wanted: str) -> list[str]:
@@ -222,7 +222,7 @@ def _cookies(header: str, wanted: str) -> list[str]:
     A browser sends the cookies of every program on this machine, whatever they hold. `http.cookies` stops reading at
     the first value that it does not accept, such as JSON.
     """
-    pairs = (each.strip().partition("=") for each in header.split(";"))
+    pairs = (cookie.strip().partition("=") for cookie in header.split(";"))
     return [value for name, _, value in pairs if name == wanted][:COOKIES_MAX]
 
 

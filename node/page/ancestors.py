@@ -30,29 +30,29 @@ def ancestors(core: CoalitionCore, target: bytes) -> Json:
     Raises:
         Refused: `not_found`.
     """
-    found = lineage(core, target)
+    chain = lineage(core, target)
     versions: dict[str, list[MadeVersion]] = {}
-    for made in found["actuations"]:
-        versions.setdefault(made["asset"], []).append(made)
-    asset_of = {made["actuation"]: made["asset"] for made in found["actuations"]}
+    for version in chain["actuations"]:
+        versions.setdefault(version["asset"], []).append(version)
+    asset_of = {version["actuation"]: version["asset"] for version in chain["actuations"]}
     assets = [
-        _told(group) | {"inputs": _inputs(asset, group, asset_of)}
+        _data_set(group) | {"inputs": _inputs(asset, group, asset_of)}
         for asset, group in list(versions.items())[:ASSETS_MAX]
     ]
     return {
-        "asset": found["asset"],
-        "partition": found["partition"],
+        "asset": chain["asset"],
+        "partition": chain["partition"],
         "assets": assets,
         "assets_more": len(versions) - len(assets),
-        "unknown": len(found["missing"]),
-        "older": len(found["actuations"]) == ANCESTORS_MAX and not found["complete"],
+        "unknown": len(chain["missing"]),
+        "older": len(chain["actuations"]) == ANCESTORS_MAX and not chain["complete"],
     }
 
 
-def _told(group: list[MadeVersion]) -> Json:
+def _data_set(group: list[MadeVersion]) -> Json:
     """Return one data set, with what was decided on its versions and what became of them."""
     nearest = group[0]
-    terms = (term for made in group for term in made.get("obligations", ()))
+    terms = (term for version in group for term in version.get("obligations", ()))
     conditions = list(dict.fromkeys(term["message"] or term["code"] for term in terms))
     return {
         "asset": nearest["asset"],
@@ -61,31 +61,31 @@ def _told(group: list[MadeVersion]) -> Json:
         "versions": len(group),
         "generation": nearest["generation"],
         "partition": nearest["partition"],
-        "partitions": len({made["partition"] for made in group}),
-        "modes": dict(Counter(made.get("mode", "unknown") for made in group)),
+        "partitions": len({version["partition"] for version in group}),
+        "modes": dict(Counter(version.get("mode", "unknown") for version in group)),
         "left_out": _left_out(group),
         "conditions": conditions[:NAMED_MAX],
         "conditions_count": len(conditions),
-        "wrong": sum(made["state"] != "promoted" or bool(made["against"]) for made in group),
-        "marked": sum(bool(made.get("marks")) for made in group),
+        "wrong": sum(version["state"] != "promoted" or bool(version["against"]) for version in group),
+        "marked": sum(bool(version.get("marks")) for version in group),
     }
 
 
-def _evidence(made: MadeVersion) -> str:
+def _evidence(version: MadeVersion) -> str:
     """Return what a version's record shows about the columns that its permit does not allow."""
-    if made.get("enforcement") == "applied":
+    if version.get("enforcement") == "applied":
         return "withheld"
-    if not made["columns"]:
+    if not version["columns"]:
         return "unseen"
-    return "absent" if "columns_not_allowed" in made else "withheld"
+    return "absent" if "columns_not_allowed" in version else "withheld"
 
 
 def _left_out(group: list[MadeVersion]) -> list[Json]:
     """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
     counts = Counter(
-        (_evidence(made), column)
-        for made in group
-        for column in dict.fromkeys(made.get("columns_not_allowed", made.get("columns_withheld", ())))
+        (_evidence(version), column)
+        for version in group
+        for column in dict.fromkeys(version.get("columns_not_allowed", version.get("columns_withheld", ())))
     )
     columns: dict[tuple[str, bool], list[str]] = {}
     for (evidence, column), count in counts.items():
@@ -99,8 +99,11 @@ def _left_out(group: list[MadeVersion]) -> list[Json]:
 def _inputs(asset: str, group: list[MadeVersion], asset_of: Mapping[str, str]) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
     named = (
-        asset_of.get(each, asset)
-        for made in group
-        for each in (*made["inputs"], *(i for c in made.get("crossings", ()) for i in c["actuations"]))
+        asset_of.get(source, asset)
+        for version in group
+        for source in (
+            *version["inputs"],
+            *(i for c in version.get("crossings", ()) for i in c["actuations"]),
+        )
     )
-    return [each for each in dict.fromkeys(named) if each != asset]
+    return [name for name in dict.fromkeys(named) if name != asset]

@@ -176,8 +176,8 @@ class Page:
 
         @router.get("/overview")
         async def overview() -> Response:
-            every = [(each.service, each.seen()) for each in self.coalitions.values()]
-            return json_answer(await self._overview.shown(every))
+            coalitions = [(shown.service, shown.seen()) for shown in self.coalitions.values()]
+            return json_answer(await self._overview.shown(coalitions))
 
         return router
 
@@ -187,17 +187,17 @@ class Page:
         if named not in self.coalitions:
             first = next(iter(self.coalitions.values())).service.core
             named = next(
-                each
+                hex_id
                 for core in first.coalitions.present()
-                if (each := core.coalition.hex()) in self.coalitions
+                if (hex_id := core.coalition.hex()) in self.coalitions
             )
         if named not in self._applications:
             shown = self.coalitions[named]
-            people = _people(shown, self.coalitions, self.sessions)
-            files = _files(has_provider=self._logins is not None)
+            people = _person_routes(shown, self.coalitions, self.sessions)
+            files = _file_routes(has_provider=self._logins is not None)
             results = result_routes(shown.service, shown.runners, partial(_require_here, shown.service))
             groups = (
-                _entrance(self.sessions, self._logins),
+                _login_routes(self.sessions, self._logins),
                 self._first(),
                 _shown(shown),
                 people,
@@ -205,7 +205,7 @@ class Page:
                 question_routes(shown.service, shown.site, partial(_require_here, shown.service)),
                 files,
             )
-            self._applications[named] = application([each for group in groups for each in group.listed])
+            self._applications[named] = application([route for group in groups for route in group.listed])
         await self._applications[named](scope, receive, send)
 
 
@@ -216,7 +216,7 @@ def _session(request: Request) -> Session:
     return session
 
 
-def _entrance(sessions: Sessions, logins: Logins | None) -> Operations:
+def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
     """Return the routes to log in and out."""
     router = Operations()
 
@@ -317,9 +317,11 @@ def _shown(page: ShownCoalition) -> Operations:
         await require_here(name)
         period = Period(core.clock.now() - days * DAY_S if days else 0)
         used = await in_turns(service, asset_uses.uses(core, name, period))
-        made = await in_turns(service, asset_uses.made_from(core, name, period))
-        unknown = list(dict.fromkeys([*used["unknown"], *made["unknown"]]))
-        return json_answer({**used, "made": made["made"], "unknown": unknown, "member": core.identity.member})
+        later = await in_turns(service, asset_uses.made_from(core, name, period))
+        unknown = list(dict.fromkeys([*used["unknown"], *later["unknown"]]))
+        return json_answer(
+            {**used, "made": later["made"], "unknown": unknown, "member": core.identity.member}
+        )
 
     @router.get("/intents/{intent}")
     async def intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:
@@ -338,7 +340,9 @@ def _shown(page: ShownCoalition) -> Operations:
     return router
 
 
-def _people(page: ShownCoalition, every: Mapping[str, ShownCoalition], sessions: Sessions) -> Operations:
+def _person_routes(
+    page: ShownCoalition, by_id: Mapping[str, ShownCoalition], sessions: Sessions
+) -> Operations:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
     router = Operations(prefix="/api")
     service, core = page.service, page.service.core
@@ -372,7 +376,7 @@ def _people(page: ShownCoalition, every: Mapping[str, ShownCoalition], sessions:
     async def events(request: Request) -> Response:
         session = _session(request)
         page.watch.require_place()
-        return EventStream(lambda: [each.watch for each in every.values()], partial(sessions.left, session))
+        return EventStream(lambda: [other.watch for other in by_id.values()], partial(sessions.left, session))
 
     return router
 
@@ -387,7 +391,7 @@ def _record_of(form: SignedForm) -> SignedRecord:
     return record
 
 
-def _files(*, has_provider: bool) -> Operations:
+def _file_routes(*, has_provider: bool) -> Operations:
     """Return the routes of the page's own files. The files are read once, hold no secret and need no session."""
     router = Operations()
     files = {path.name: path.read_bytes() for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}

@@ -93,18 +93,18 @@ def _counted(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
 def _permits_of(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
     """The permits of a day, the newest first."""
     before = ((day + 1) * DAY_S, b"")
-    while found := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
-        for permit in found:
+    while permits := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
+        for permit in permits:
             if permit.header.at < day * DAY_S:
                 return
             yield permit
-        before = (found[-1].header.at, found[-1].id)
+        before = (permits[-1].header.at, permits[-1].id)
 
 
 def _allows_part(core: CoalitionCore, permit: SignedRecord) -> bool:
     try:
         body = decode_body(permit, Permit)
-        asked = [decode_body(each, Intent) for each in core.store.get([body.intent])]
+        asked = [decode_body(record, Intent) for record in core.store.get([body.intent])]
     except DecodeError:
         # A body was erased.
         return False

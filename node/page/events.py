@@ -42,16 +42,16 @@ class EventStream(Response):
             for watch in watches:
                 stack.enter_context(watch.watching())
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_until_gone, receive, nursery.cancel_scope)
-                await self._tell(send, watches)
+                nursery.start_soon(_cancel_on_disconnect, receive, nursery.cancel_scope)
+                await self._send_events(send, watches)
                 nursery.cancel_scope.cancel()
 
-    async def _tell(self, send: Send, watches: Sequence[Watch]) -> None:
+    async def _send_events(self, send: Send, watches: Sequence[Watch]) -> None:
         async def say(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 
         # News may come while an event is on its way to a slow browser.
-        changed = [each.changed for each in watches]
+        changed = [watch.changed for watch in watches]
         await say(b"event: begun\ndata: 1")
         while (rest := self._left()) > 0:
             if len(self._watches()) != len(watches):
@@ -60,20 +60,20 @@ class EventStream(Response):
             with trio.move_on_after(min(BEAT_S, rest)) as waiting:
                 async with trio.open_nursery() as nursery:
                     for event in changed:
-                        nursery.start_soon(_until_set, event, waiting)
+                        nursery.start_soon(_cancel_when_set, event, waiting)
             new = any(event.is_set() for event in changed)
-            changed = [each.changed for each in watches]
+            changed = [watch.changed for watch in watches]
             await say(b"event: changed\ndata: 1" if new else b": still here")
         await say(b"event: ended\ndata: 1", more=False)
 
 
-async def _until_gone(receive: Receive, scope: trio.CancelScope) -> None:
+async def _cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:
     """Cancel a scope when the browser has disconnected."""
     while (await receive())["type"] != "http.disconnect":
         pass
     scope.cancel()
 
 
-async def _until_set(event: trio.Event, scope: trio.CancelScope) -> None:
+async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
     await event.wait()
     scope.cancel()

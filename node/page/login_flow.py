@@ -50,7 +50,7 @@ class Logins:
     async def begin(self, origin: str, *, silent: bool) -> dict[str, str]:
         """Return a ticket, and the URL at the provider. With `silent`, the provider shows the person nothing."""
         ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
-        state, nonce, verifier = self._derived(origin, ticket)
+        state, nonce, verifier = self._state_nonce_verifier(origin, ticket)
         asked = {"redirect_uri": origin + RETURN_PATH, "state": state, "nonce": nonce}
         asked["code_challenge"] = _text(hashlib.sha256(verifier.encode()).digest())
         asked |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
@@ -58,7 +58,7 @@ class Logins:
 
     async def finish(self, origin: str, ticket: str, state: str, code: str) -> Session:
         """Open a session for a browser that is back from the provider. Raises: Refused: `login_wrong`, `busy`."""
-        wanted, nonce, verifier = self._derived(origin, ticket)
+        wanted, nonce, verifier = self._state_nonce_verifier(origin, ticket)
         config, asked_at = self._provider.config, trio.current_time()
         if (
             not hmac.compare_digest(state.encode(), wanted.encode())
@@ -73,16 +73,16 @@ class Logins:
         log.info(
             "page_login", issuer=config.login_issuer, subject=person.subject, name=person.name, recheck=how
         )
-        for ended in [each for each in self._rechecked if not self._sessions.left(each)]:
+        for ended in [other for other in self._rechecked if not self._sessions.left(other)]:
             self._rechecked.pop(ended).cancel()
         if person.refresh_token:
             self._rechecked[session] = trio.CancelScope()
             self._nursery.start_soon(self._recheck, session, person, self._rechecked[session])
         return session
 
-    def _derived(self, origin: str, ticket: str) -> list[str]:
-        said = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
-        return [_text(hmac.digest(self._secret, each, "sha256")) for each in said]
+    def _state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
+        messages = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
+        return [_text(hmac.digest(self._secret, message, "sha256")) for message in messages]
 
     async def _ask(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
@@ -92,11 +92,9 @@ class Logins:
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._for_logins)
         except ComityError as exc:
             log.warning("page_login_failed", detail=str(exc))
-            said = (
-                str(exc) if isinstance(exc, NotAllowedError) else "the provider has not confirmed the login"
-            )
+            why = str(exc) if isinstance(exc, NotAllowedError) else "the provider has not confirmed the login"
             raise Refused(
-                "login_wrong", said, 403, "The node's operator finds the reason in its log."
+                "login_wrong", why, 403, "The node's operator finds the reason in its log."
             ) from exc
 
     async def _recheck(self, session: Session, person: Person, scope: trio.CancelScope) -> None:

@@ -68,9 +68,10 @@ class Overview:
                 self._last = await in_turns(first, self.read(first.core))
                 self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
         states = [
-            await each.call(partial(_state, each.core, each.connected(), seen)) for each, seen in coalitions
+            await service.call(partial(_state, service.core, service.connected(), seen))
+            for service, seen in coalitions
         ]
-        return self._last | {"coalitions": [each for each in states if each]}
+        return self._last | {"coalitions": [state for state in states if state]}
 
     def read(self, first: CoalitionCore) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
@@ -83,7 +84,7 @@ class Overview:
                 left[way] = max(at, left.get(way, 0))
             refusals += len(core.store.places("refusal", since, 0))
             yield None
-            refused += _refused(core, since)
+            refused += _newest_refusals(core, since)
         rows = sorted(assets.values(), key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
         exits = sorted(left, key=lambda way: (-left[way], way))
         listed = set(fair_share(exits, lambda way: way.to, LISTED_MAX))
@@ -104,32 +105,32 @@ class Overview:
 def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, None, None]:
     """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
-    domains = [filed_as(each, usual_realm(core)) for each in (own.namespaces if own else ())]
-    every = (heads for domain in domains for heads in heads_by_asset(core.store, domain, core.coalition))
-    for number, heads in enumerate(every):
+    domains = [filed_as(domain, usual_realm(core)) for domain in (own.namespaces if own else ())]
+    assets = (heads for domain in domains for heads in heads_by_asset(core.store, domain, core.coalition))
+    for number, heads in enumerate(assets):
         listed = (head for head in reversed(heads) if not is_for_questions(head.asset))
         stands = next(filter(None, (standing(core.holdings, head) for head in listed)), None)
         for record in core.store.get([stands.actuation] if stands else ()):
-            made, state = filed_of(record, 0).read(Actuation), record.header.governance
-            if governance is None or made is None or state is None or source_of(made.asset):
+            version, state = filed_of(record, 0).read(Actuation), record.header.governance
+            if governance is None or version is None or state is None or source_of(version.asset):
                 continue
-            entries = (*state.column_classes, *packed(governance, listing(governance, made.asset)))
-            labels = labels_of(governance, entries, made.content.columns, made.asset)
+            entries = (*state.column_classes, *packed(governance, listing(governance, version.asset)))
+            labels = labels_of(governance, entries, version.content.columns, version.asset)
             # Another coalition may have classed it already.
-            row = rows.setdefault(made.asset, {"asset": made.asset, "classes": [], "classed": {}})
+            row = rows.setdefault(version.asset, {"asset": version.asset, "classes": [], "classed": {}})
             row["classes"] = sorted({*row["classes"], *state.data_classes})
-            names = {column_as_written(name): {each[0] for each in labels[name]} - {PLAIN} for name in labels}
+            names = {column_as_written(name): {pair[0] for pair in labels[name]} - {PLAIN} for name in labels}
             for name in filter(names.get, names):
                 row["classed"][name] = sorted({*row["classed"].get(name, ()), *names[name]})
             row["guessed"] = [
-                each for each in looking_personal(made.asset, names) if each not in row["classed"]
+                name for name in looking_personal(version.asset, names) if name not in row["classed"]
             ]
             row["columns"] = len(names)
         if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:
             yield
 
 
-def _refused(core: CoalitionCore, since: int) -> Iterable[Any]:
+def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
     """The newest refusals, each with its causes."""
     for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
@@ -144,28 +145,28 @@ def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, Pe
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
         return None
-    said = node_state.status(core, connected, (), seen)
-    ends = min(filter(None, credential_ends(core, said["now"]).values()), default=0)
-    found = [
-        not said["quorum_reachable"] and (said["undecidable"] or "nothing can be decided now"),
-        not said["governance_complete"] and "the rules have not arrived, so your node cannot vote",
-        not said["engine_accepted"] and "the coalition does not accept your node's version of Comity",
-        not said["votes"] and "your node does not vote now",
-        0 < ends < said["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
+    status = node_state.status(core, connected, (), seen)
+    ends = min(filter(None, credential_ends(core, status["now"]).values()), default=0)
+    problems = [
+        not status["quorum_reachable"] and (status["undecidable"] or "nothing can be decided now"),
+        not status["governance_complete"] and "the rules have not arrived, so your node cannot vote",
+        not status["engine_accepted"] and "the coalition does not accept your node's version of Comity",
+        not status["votes"] and "your node does not vote now",
+        0 < ends < status["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
     ]
-    for member in said["members"]:
+    for member in status["members"]:
         problem = member["problem"] or ("" if member["connected"] else "it cannot be reached")
-        found.append(problem and f"{member['member']}: {problem}")
-        found.append(
+        problems.append(problem and f"{member['member']}: {problem}")
+        problems.append(
             member["misbehaviour"]["count"] > 0 and f"{member['member']} has signed contradicting records"
         )
-    witnesses = log["witnesses"] if (log := said.get("log")) else []
-    found += [f"witness {each['witness']}: {each['problem']}" for each in witnesses if each["problem"]]
+    witnesses = log["witnesses"] if (log := status.get("log")) else []
+    problems += [f"witness {row['witness']}: {row['problem']}" for row in witnesses if row["problem"]]
     where = f"{core.name}: " if core.coalitions.are_several else ""
-    out = [f"{each['name']}: {each['problem']}" for each in said["coalitions_out"]]
+    out = [f"{row['name']}: {row['problem']}" for row in status["coalitions_out"]]
     return {
         "name": core.name,
-        "problems": [f"{where}{each}" for each in found if each] + out,
-        "changes": sum(each["state"] in ("signing", "ballot") for each in proposals(core)),
-        "wrong": sum(each.newest for each in own_wrong(core)),
+        "problems": [f"{where}{text}" for text in problems if text] + out,
+        "changes": sum(proposal["state"] in ("signing", "ballot") for proposal in proposals(core)),
+        "wrong": sum(version.newest for version in own_wrong(core)),
     }

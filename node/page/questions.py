@@ -69,10 +69,10 @@ def _is_operator(request: Request) -> bool:
 
 def _version(core: CoalitionCore, version: str) -> dict[str, Any]:
     """The time of some figures, the sites that were pooled, and why the figures are not shown any more."""
-    made = held_version(core, bytes.fromhex(version))
+    held = held_version(core, bytes.fromhex(version))
     return {
         "version": version,
-        "at": made.header.at,
-        "sites": sorted({answer.member for answer in core.holdings.get_all(made.body.inputs, Actuation)}),
-        "ended": next(map(reason_of, unmet_by(clearance.Request("check", core, [(core, made)]))), ""),
+        "at": held.header.at,
+        "sites": sorted({answer.member for answer in core.holdings.get_all(held.body.inputs, Actuation)}),
+        "ended": next(map(reason_of, unmet_by(clearance.Request("check", core, [(core, held)]))), ""),
     }

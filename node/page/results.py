@@ -25,10 +25,10 @@ def result_routes(
     @router.get("/results/{version}")
     async def result(version: str, request: Request, key: str = "") -> Response:
         await require_here(id_of(version).hex())
-        said = await service.call(result_for_key, service.core, version, key)
+        facts = await service.call(result_for_key, service.core, version, key)
         role = request.scope["state"]["session"].role
         return json_answer(
-            said | {"role": role, "setup": "" if runners.has_data or said["is_answer"] else SETUP}
+            facts | {"role": role, "setup": "" if runners.has_data or facts["is_answer"] else SETUP}
         )
 
     @router.post("/looks")

@@ -74,26 +74,26 @@ class Sessions:
 
     def code(self, role: PageRole) -> str:
         """Make a login code for a caller who has shown the token of this role."""
-        self._forget()
-        while len(given := [code for code, (of, _) in self._codes.items() if of == role]) >= CODES_MAX:
-            del self._codes[given[0]]
+        self._forget_expired()
+        while len(unused := [code for code, (of, _) in self._codes.items() if of == role]) >= CODES_MAX:
+            del self._codes[unused[0]]
         code = self._draw()
         self._codes[code] = (role, self._clock() + CODE_S)
         return code
 
     def enter(self, code: str) -> Session | None:
         """Open a session with a code, which works once. None if the code is unknown, used or too old."""
-        self._forget()
-        found = next((each for each in self._codes if _equal(each, code)), None)
-        if found is None:
+        self._forget_expired()
+        match = next((issued for issued in self._codes if _equal(issued, code)), None)
+        if match is None:
             return None
-        role, _ = self._codes.pop(found)
+        role, _ = self._codes.pop(match)
         self._make_room(lambda session: session.role == role and not session.subject, SESSIONS_MAX)
         return self._begin(role, "")
 
     def admit(self, subject: str, until: float) -> Session:
         """Open a session for a person whom the provider has confirmed. It ends at `until`, unless `confirm` follows."""
-        self._forget()
+        self._forget_expired()
         self._make_room(lambda session: session.subject == subject, LOGINS_EACH_MAX)
         self._make_room(lambda session: bool(session.subject), LOGINS_MAX)
         session = self._begin("operator", subject)
@@ -106,7 +106,7 @@ class Sessions:
             self._ends[session.cookie] = min(until, session.until)
 
     def _make_room(self, among: Callable[[Session], bool], most: int) -> None:
-        while len(same := [each for each in self._open.values() if among(each)]) >= most:
+        while len(same := [session for session in self._open.values() if among(session)]) >= most:
             self.leave(same[0])
 
     def _begin(self, role: PageRole, subject: str) -> Session:
@@ -116,23 +116,23 @@ class Sessions:
 
     def find(self, cookie: str, key: str) -> Session | None:
         """Return the session that has both secrets; None if there is none, or if it has ended."""
-        self._forget()
-        found = [s for s in self._open.values() if _equal(s.cookie, cookie) and _equal(s.key, key)]
-        return found[0] if found else None
+        self._forget_expired()
+        matches = [s for s in self._open.values() if _equal(s.cookie, cookie) and _equal(s.key, key)]
+        return matches[0] if matches else None
 
     def left(self, session: Session) -> float:
         """Return the seconds until a session ends; 0 if it has ended."""
-        self._forget()
+        self._forget_expired()
         return max(0.0, self._ends[session.cookie] - self._clock()) if session.cookie in self._open else 0.0
 
     def leave(self, session: Session) -> None:
         """End a session."""
         self._open.pop(session.cookie, None)
 
-    def _forget(self) -> None:
+    def _forget_expired(self) -> None:
         now = self._clock()
-        self._codes = {code: given for code, given in self._codes.items() if now < given[1]}
-        self._open = {cookie: each for cookie, each in self._open.items() if now < self._ends[cookie]}
+        self._codes = {code: entry for code, entry in self._codes.items() if now < entry[1]}
+        self._open = {cookie: session for cookie, session in self._open.items() if now < self._ends[cookie]}
         self._ends = {cookie: self._ends[cookie] for cookie in self._open}
 
 

@@ -61,37 +61,38 @@ def waiting(core: CoalitionCore, public: str) -> Json:
     rows, count, listed = list[Json](), 0, set[str]()
     for coalition in dict.fromkeys((core, *core.coalitions.present())):
         # Held runs, and the copies of a version, are known in several coalitions.
-        found = [
-            row for row in waiting_list.everything(coalition) if row["intent"] or _work(row) not in listed
+        new = [
+            row for row in waiting_list.everything(coalition) if row["intent"] or _work_key(row) not in listed
         ]
-        listed |= {_work(row) for row in found if not row["intent"]}
-        count += len(found)
+        listed |= {_work_key(row) for row in new if not row["intent"]}
+        count += len(new)
         where = {
             "coalition": coalition.name if core.coalitions.are_several else "",
             "elsewhere": coalition is not core,
         }
         rows += [
-            row | where for row in _for_person(coalition, waiting_list.shortened(coalition, found), public)
+            row | where for row in _for_person(coalition, waiting_list.shortened(coalition, new), public)
         ]
-    proposed = [each for each in proposals(core) if each["state"] in ("signing", "ballot")]
-    told = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
-    return told | _wrong(core) | _here(core) | {"has_tables": bool(tables_in_force(core.holdings))}
+    proposed = [proposal for proposal in proposals(core) if proposal["state"] in ("signing", "ballot")]
+    answer = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
+    return answer | _wrong_versions(core) | _here(core) | {"has_tables": bool(tables_in_force(core.holdings))}
 
 
-def _work(row: Json) -> str:
+def _work_key(row: Json) -> str:
     return str((row["run"], row["step"], row["assets"], row["needs"]))
 
 
 def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]:
     """Add to the rows of one coalition what the person with a key can do."""
     credentials = credentials_for(core, public) if public else []
-    people = {each.body.subject for each in credentials}
+    people = {credential.body.subject for credential in credentials}
     governance, now = core.holdings.governance(), core.clock.now()
     for row in rows:
-        made = core.holdings.get(bytes.fromhex(row.get("version", "")), Actuation)
-        if made is not None and governance is not None:
+        version = core.holdings.get(bytes.fromhex(row.get("version", "")), Actuation)
+        if version is not None and governance is not None:
             held = (
-                classes_for_version(core.holdings, governance, each.id, made, now) for each in credentials
+                classes_for_version(core.holdings, governance, credential.id, version, now)
+                for credential in credentials
             )
             row["may"] = (
                 not set[str]().union(*held).isdisjoint(n["parameters"]["class"] for n in row["needs"])
@@ -105,33 +106,33 @@ def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]
             helps, row["why"] = entitled(core, record, credentials, wanted)
             row["may"] = helps and not _has_declined(people, row)
         if any(need["code"] == CODE_REVIEW for need in row["needs"]):
-            row["reviews"] = any(review_helps(core, record, each.id) for each in credentials)
-        row["signs"] = _signs(signable(core, record, row["needs"], public))
+            row["reviews"] = any(review_helps(core, record, credential.id) for credential in credentials)
+        row["signs"] = _may_sign_ticket(signable(core, record, row["needs"], public))
     return rows
 
 
 def _has_declined(people: Container[str], row: Json) -> bool:
     """Whether one of these people has declined to approve a waiting intent."""
     return any(
-        each["code"] == "approval_declined" and each["parameters"]["subject"] in people
-        for each in row["causes"]
+        cause["code"] == "approval_declined" and cause["parameters"]["subject"] in people
+        for cause in row["causes"]
     )
 
 
-def _signs(held: Json) -> bool:
+def _may_sign_ticket(held: Json) -> bool:
     """Whether the reader can put their name to a held run."""
-    return held is not None and any(not each["why"] for each in held["signers"])
+    return held is not None and any(not signer["why"] for signer in held["signers"])
 
 
 def _classes_read(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the data classes of an intent's first inputs, and of its crossings."""
-    own = (
+    of_inputs = (
         name
-        for each in inputs_shown(core, intent, INPUTS_MAX).values()
-        for name in each.get("data_classes", ())
+        for row in inputs_shown(core, intent, INPUTS_MAX).values()
+        for name in row.get("data_classes", ())
     )
-    crossings = (each for group in intent.classes for each in group.crossings)
-    return sorted({*own, *(name for each in crossings for name in each.state.data_classes)})
+    crossings = (crossing for group in intent.classes for crossing in group.crossings)
+    return sorted({*of_inputs, *(name for crossing in crossings for name in crossing.state.data_classes)})
 
 
 def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
@@ -142,11 +143,13 @@ def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
     return {"requester_kind": credential.body.subject_kind}
 
 
-def _wrong(core: CoalitionCore) -> dict[str, Any]:
-    newest = [each.actuation for each in own_wrong(core) if each.newest]
-    made = [record for each in newest[:WRONG_MAX] if (record := core.holdings.get(each)) is not None]
-    told = [told for record in made if (told := wrong_version(core, record)) is not None]
-    return {"wrong": told, "wrong_more": max(0, len(newest) - WRONG_MAX)}
+def _wrong_versions(core: CoalitionCore) -> dict[str, Any]:
+    newest = [version.actuation for version in own_wrong(core) if version.newest]
+    records = [
+        record for actuation in newest[:WRONG_MAX] if (record := core.holdings.get(actuation)) is not None
+    ]
+    rows = [rows for record in records if (rows := wrong_version(core, record)) is not None]
+    return {"wrong": rows, "wrong_more": max(0, len(newest) - WRONG_MAX)}
 
 
 def decided(core: CoalitionCore) -> Json:
@@ -162,11 +165,11 @@ def told(core: CoalitionCore, name: str) -> Json:
     Raises:
         Refused: as `why`.
     """
-    found = why(core, name)
-    for request in cast("list[Any]", found["intents"]):
+    explanation = why(core, name)
+    for request in cast("list[Any]", explanation["intents"]):
         asked = core.holdings.get(bytes.fromhex(request["intent"]["intent"]), Intent)
         request["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
-    return found | {"codes": codes_in(found)} | _here(core)
+    return explanation | {"codes": codes_in(explanation)} | _here(core)
 
 
 def votes_missing(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
@@ -225,7 +228,7 @@ def _here(core: CoalitionCore) -> dict[str, Any]:
 
 def codes_in(value: Any) -> dict[str, Json]:
     """Return the texts for each of Comity's own codes in a view, one for each family that has the code."""
-    found = {code for code in _codes(value) if code in pages()}
+    codes = {code for code in _codes(value) if code in pages()}
     return {
         code: [
             {
@@ -239,7 +242,7 @@ def codes_in(value: Any) -> dict[str, Json]:
             for page in pages()[code]
             if page.family in _FAMILIES
         ]
-        for code in sorted(found)
+        for code in sorted(codes)
     }
 
 
@@ -260,8 +263,8 @@ def _codes(value: Any) -> Iterable[str]:
 
 def credentials_elsewhere(core: CoalitionCore, public: str) -> Json:
     """Return the node's other coalitions in which a key has a credential."""
-    others = (each for each in core.coalitions.beside(core) if credentials_for(each, public))
-    return [{"name": each.name, "coalition": each.coalition.hex()} for each in others]
+    others = (other for other in core.coalitions.beside(core) if credentials_for(other, public))
+    return [{"name": other.name, "coalition": other.coalition.hex()} for other in others]
 
 
 def coalitions(core: CoalitionCore) -> Json:
@@ -269,15 +272,15 @@ def coalitions(core: CoalitionCore) -> Json:
 
     `option` is the value of `--coalition` for it, and `commands` are those that need this option.
     """
-    every = [each.coalitions.belonging(each) for each in core.coalitions]
+    belongings = [other.coalitions.belonging(other) for other in core.coalitions]
     return [
         {
-            "name": each.name,
-            "coalition": each.coalition.hex(),
-            "option": word(label(each.coalitions.belonging(each), every)),
+            "name": other.name,
+            "coalition": other.coalition.hex(),
+            "option": word(label(other.coalitions.belonging(other), belongings)),
             "commands": sorted(NEED_COALITION),
-            "shown": each is core,
-            "waiting": len(waiting_list.everything(each)),
+            "shown": other is core,
+            "waiting": len(waiting_list.everything(other)),
         }
-        for each in (core.coalitions if core.coalitions.are_several else ())
+        for other in (core.coalitions if core.coalitions.are_several else ())
     ]

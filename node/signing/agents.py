@@ -114,7 +114,7 @@ class Owner:
             ConfigError: the wish goes beyond the delegation, or the key is not that of the delegator.
         """
         before = [self._hand(row).credential(row["credential"]) for row in rows]
-        wish = self._whole(wish, rows)
+        wish = self._checked_wish(wish, rows)
         signed: list[SignedRecord] = []
         for row, old in zip(rows, before, strict=True):
             same = msgspec.structs.replace(credential_body(old), salt=NO_SALT, previous=old.id)
@@ -126,20 +126,20 @@ class Owner:
             signed.append(
                 author.write("credential", body, now(), name=body.subject, number=sequence_number())
             )
-        if all(each.header.kind != "credential" for each in signed):
+        if all(record.header.kind != "credential" for record in signed):
             raise ConfigError("nothing would be left of the delegation: use `comity agent suspend`")
         return signed
 
-    def _whole(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
+    def _checked_wish(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
         """A wish with whole patterns, if all of it lies within the delegation."""
         member, domains = rows[0]["member"], self.hand.domains()
         reads = [
-            whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in wish.reads
+            whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in wish.reads
         ]
-        assets = [whole_pattern(each, member=member, domains=domains) for each in wish.assets]
+        assets = [whole_pattern(text, member=member, domains=domains) for text in wish.assets]
         beyond = [
-            *(f"--read {each}" for each in reads if not any(_common([each], row["reads"]) for row in rows)),
-            *(f"--asset {each}" for each in assets if not any(_common([each], row["makes"]) for row in rows)),
+            *(f"--read {path}" for path in reads if not any(_common([path], row["reads"]) for row in rows)),
+            *(f"--asset {path}" for path in assets if not any(_common([path], row["makes"]) for row in rows)),
             *(
                 f"--purpose {p}"
                 for p in wish.purposes
@@ -200,12 +200,12 @@ def _common(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
     # `*/released` meets `clinic.example/**` in `clinic.example/released`.
     wanted = [
         *wanted,
-        *(f"{member_of(other)}{each[1:]}" for each in wanted for other in had if each[0] == "*" != other[0]),
+        *(f"{member_of(other)}{path[1:]}" for path in wanted for other in had if path[0] == "*" != other[0]),
     ]
-    within = [each for each in wanted if any(pattern_within(each, other) for other in had)]
+    within = [path for path in wanted if any(pattern_within(path, other) for other in had)]
     return [
         *within,
-        *(each for each in had if not wanted or any(pattern_within(each, other) for other in wanted)),
+        *(path for path in had if not wanted or any(pattern_within(path, other) for other in wanted)),
     ]
 
 

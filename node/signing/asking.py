@@ -81,7 +81,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
     columns = list(words.columns) if words.columns else None
     named = [
         OutputForm(asset, key or words.partition, columns, reversible=True, isolates=True)
-        for asset, _, key in (each.partition("@") for each in words.assets)
+        for asset, _, key in (text.partition("@") for text in words.assets)
     ]
     outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
     if not outputs:
@@ -156,7 +156,9 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
             "issue one with --action approve"
         )
     assets = [group["asset"] for group in shown["body"]["classes"]]
-    missed = [asset for asset in assets if not any(pattern_matches(each, asset) for each in body.assets)]
+    missed = [
+        asset for asset in assets if not any(pattern_matches(pattern, asset) for pattern in body.assets)
+    ]
     if missed:
         notes.append(
             f"the credential of {body.subject} does not cover {', '.join(missed)}, so the approval will not count "
@@ -180,18 +182,18 @@ def beyond_credential(credential: Credential, words: TicketWords, member: str) -
     Every voter refuses a step under such a ticket, so it is probably a mistake.
     """
     has = f"the credential of {credential.subject}"
-    found: list[str] = []
+    problems: list[str] = []
     if "materialize" not in credential.actions:
-        found.append(f"{has} only allows {', '.join(credential.actions)}, but a run materializes")
+        problems.append(f"{has} only allows {', '.join(credential.actions)}, but a run materializes")
     if now() >= credential.not_after:
-        found.append(f"{has} has expired")
+        problems.append(f"{has} has expired")
     if words.purpose and credential.purposes and words.purpose not in credential.purposes:
-        found.append(f"--purpose {words.purpose}: {has} is only for {', '.join(credential.purposes)}")
+        problems.append(f"--purpose {words.purpose}: {has} is only for {', '.join(credential.purposes)}")
     for text in words.assets:
         wanted = whole_pattern(text, member=member, domains=words.domains)
         if not any(pattern_within(wanted, p) or pattern_within(p, wanted) for p in credential.assets):
-            found.append(f"--asset {text}: {has} only covers {', '.join(credential.assets)}")
-    return found
+            problems.append(f"--asset {text}: {has} only covers {', '.join(credential.assets)}")
+    return problems
 
 
 def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecord:
@@ -222,7 +224,7 @@ def require_reason(reason: str) -> None:
         ConfigError: the reason is empty, too long or has several lines, or a character moves the cursor or turns the
             text.
     """
-    seen = any(is_visible(each) and not each.isspace() for each in reason)
+    seen = any(is_visible(char) and not char.isspace() for char in reason)
     if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
         raise ConfigError(
             f"a reason has to have 1 to {NAME_BYTES_MAX} characters, in one line, without invisible ones"

@@ -116,7 +116,7 @@ def forge_word(authors: Sequence[str], reviewers: Sequence[str], revision: str) 
     """
     if not (authors or reviewers or revision):
         return {}
-    wrote, read = ({each.strip().casefold() for each in names} - {""} for names in (authors, reviewers))
+    wrote, read = ({name.strip().casefold() for name in names} - {""} for names in (authors, reviewers))
     if not wrote or re.fullmatch(r"[0-9a-f]{7,64}", revision) is None:
         raise ConfigError(
             "CI has to give --forge-author NAME, and --revision with the commit in 7 to 64 hex digits"
@@ -134,7 +134,7 @@ def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetail
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
     names = chosen.names
     if len(names) == 1 and _has_home(hand) and (is_id(names[0]) or is_prefix(names[0])):
-        if names[0].isalpha() and not any(each["kind"] == "intent" for each in hand.reader().ids(names[0])):
+        if names[0].isalpha() and not any(row["kind"] == "intent" for row in hand.reader().ids(names[0])):
             return None
         record = hand.record(names[0], "intent")
         within = hand.within(record.header.coalition)
@@ -148,8 +148,8 @@ def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetail
 def _statement_in(file: Path) -> Any:
     """Raises: ConfigError: the file does not have an agent's SQL with its salt."""
     try:
-        given = msgspec.json.decode(file.read_bytes())["statement"]
-        statement = msgspec.convert({**given, "salt": bytes.fromhex(given["salt"])}, Statement)
+        fields = msgspec.json.decode(file.read_bytes())["statement"]
+        statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, Statement)
     except (OSError, ValueError, LookupError, TypeError) as exc:
         cure = "the requester's organization writes it with `comity intent show INTENT --json`"
         raise ConfigError(f"{file} cannot be read, or has no statement: {cure}") from exc
@@ -166,16 +166,16 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
 
     domains = hand.domains() if _has_home(hand) else frozenset[str]()
     patterns = [
-        whole_pattern("**" if each == "*" else each, member=member, domains=domains) for each in chosen.names
+        whole_pattern("**" if name == "*" else name, member=member, domains=domains) for name in chosen.names
     ]
     writer = patterns[0].partition("/")[0]
-    if writer == "*" or any(not each.startswith(f"{writer}/") for each in patterns):
+    if writer == "*" or any(not pattern.startswith(f"{writer}/") for pattern in patterns):
         raise ConfigError("name the assets of one member, because a checkout has the code of one member")
-    paths = sorted({assets_as_written(each.partition("/")[2]) for each in patterns})
-    exact = [each for each in paths if "*" not in each]
+    paths = sorted({assets_as_written(pattern.partition("/")[2]) for pattern in patterns})
+    exact = [path for path in paths if "*" not in path]
     pieces: list[AssetSource] = []
     of_command = [_of_command(chosen)] if chosen.command else []
-    for wanted in filter(None, (exact, *([each] for each in paths if "*" in each))):
+    for wanted in filter(None, (exact, *([path] for path in paths if "*" in path))):
         for source in of_command or sources_in(chosen.checkout, wanted, chosen.files):
             # The code may give only the end of a name, or none.
             start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", source.digest
@@ -206,28 +206,28 @@ def _of_command(chosen: CodeSelection) -> CheckoutSource:
     return CheckoutSource(str(file), (), reviewed_source(file, words), file.parent)
 
 
-def _asked(
+def _with_answers(
     hand: Hand, pieces: Sequence[AssetSource], form: CodeForm, *, keep: bool = False
 ) -> list[AssetSource]:
     """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
     client = hand.operator() if keep else hand.reader()
     coalition = hand.coalition().name if hand.home.has_several else ""
     answered: list[AssetSource] = []
-    for some in _portions(pieces):
-        lists = {tuple(each.items()): each for piece in some for each in piece.lists}
+    for portion in _portions(pieces):
+        lists = {tuple(files.items()): files for piece in portion for files in piece.lists}
         places = {key: place for place, key in enumerate(lists)}
         assets = {
             f"{piece.look['asset']} {piece.pattern} {number}": [
-                places[tuple(each.items())] for each in piece.lists
+                places[tuple(files.items())] for files in piece.lists
             ]
-            for number, piece in enumerate(some)
+            for number, piece in enumerate(portion)
         }
         looks = client.code(replace(form, sources=SourcesForm(list(lists.values()), assets)), keep=keep)
-        for piece, look in zip(some, looks, strict=True):
+        for piece, look in zip(portion, looks, strict=True):
             answered.append(replace(piece, look=look, coalition=coalition))
     # A checkout may have several candidates for an asset. A waiting request says which of them runs.
-    awaited = {each.look["asset"] for each in answered if each.look["is_awaited"]}
-    return [each for each in answered if each.look["is_awaited"] or each.look["asset"] not in awaited]
+    awaited = {piece.look["asset"] for piece in answered if piece.look["is_awaited"]}
+    return [piece for piece in answered if piece.look["is_awaited"] or piece.look["asset"] not in awaited]
 
 
 def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
@@ -236,8 +236,8 @@ def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[AssetSource]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
-    given, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
-    digest = sql_source(Statement(bytes.fromhex(given["salt"]), given["text"])) if given else b""
+    sql, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
+    digest = sql_source(Statement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
@@ -255,8 +255,8 @@ def pieces_shown(hand: Hand, chosen: CodeSelection) -> list[AssetSource]:
     pieces = _in_checkout(hand, chosen, hand.config().member if _has_home(hand) else _ANYBODY)
     with suppress(NodeUnreachableError):
         if _has_home(hand):
-            known = [_asked(each, pieces, CodeForm()) for each in _hands(hand)]
-            return [each for some in known for each in some if each.look["is_decided_here"]] or known[0]
+            known = [_with_answers(within, pieces, CodeForm()) for within in _hands(hand)]
+            return [piece for part in known for piece in part if piece.look["is_decided_here"]] or known[0]
     return pieces
 
 
@@ -287,27 +287,27 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
         return Plan([(hand, holder, pieces)])
     refused: list[str] = []
     for coalition_hand in hands:
-        own = next((one for one in held if one.header.coalition == coalition_hand.coalition_id()), None)
+        own = next((c for c in held if c.header.coalition == coalition_hand.coalition_id()), None)
         form = CodeForm(credential=own.id.hex() if own is not None else "", claim=signing.claim)
-        found = (
+        sources = (
             _of_intent(coalition_hand, asked, form)
             if asked is not None
-            else _asked(coalition_hand, pieces, form)
+            else _with_answers(coalition_hand, pieces, form)
         )
         # A coalition must not learn the names of assets that it has no say on.
-        found = [one for one in found if one.look["is_decided_here"] or not hand.home.has_several]
+        sources = [piece for piece in sources if piece.look["is_decided_here"] or not hand.home.has_several]
         lacks = (
             "" if own else f"the holder has no credential in the coalition {coalition_hand.coalition().name}"
         )
-        problems = [lacks or _problem(one, held[0], signing) for one in found]
-        refused += [f"{one.look['asset']}: {why}" for one, why in zip(found, problems, strict=True) if why]
-        if own is not None and (usable := [one for one, why in zip(found, problems, strict=True) if not why]):
+        problems = [lacks or _problem(piece, held[0], signing) for piece in sources]
+        refused += [f"{s.look['asset']}: {why}" for s, why in zip(sources, problems, strict=True) if why]
+        if own is not None and (usable := [s for s, why in zip(sources, problems, strict=True) if not why]):
             plan.parts.append((coalition_hand, holder_under(holder, own), usable))
-    exact = {each.pattern for each in pieces if "*" not in each.pattern and named is None}
-    if not plan.parts or exact - {each.pattern for each in plan.pieces}:
+    exact = {piece.pattern for piece in pieces if "*" not in piece.pattern and named is None}
+    if not plan.parts or exact - {piece.pattern for piece in plan.pieces}:
         why = "; ".join(refused[:8]) or "no coalition of this node decides on these assets"
         raise ConfigError(f"nothing was signed, because it would not count. {why}")
-    plan.notes = [f"not signed for {each}" for each in refused]
+    plan.notes = [f"not signed for {reason}" for reason in refused]
     return plan
 
 
@@ -341,7 +341,7 @@ def _authors(piece: AssetSource, signing: StatementOptions) -> frozenset[str]:
     """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
     rows = piece.look.get("statements", ())
     signed = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
-    members = (member_of(each if each.startswith("spiffe://") else piece.pattern) for each in signing.authors)
+    members = (member_of(name if name.startswith("spiffe://") else piece.pattern) for name in signing.authors)
     named = map(whole_subject, members, signing.authors)
     return frozenset(signed.union(named) if signing.claim == REVIEWED else ())
 
@@ -354,19 +354,21 @@ def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], l
     """
     at, out = now(), signing.out
     signed = [
-        (hand, each) for hand, holder, pieces in plan.parts for each in _records(holder, pieces, signing, at)
+        (hand, record)
+        for hand, holder, pieces in plan.parts
+        for record in _records(holder, pieces, signing, at)
     ]
     if out is not None and len(signed) > 1:
         raise ConfigError(f"this takes {len(signed)} records, and --out writes only one: name fewer assets")
     done: list[dict[str, Any]] = []
     for hand, record in signed:
         body = body_of(record, Observation, "a statement")
-        said = {"assets": assets_of(body), "not_after": body.not_after}
-        done.append(hand.deliver(record, out, publish=out is None) | said)
+        scope = {"assets": assets_of(body), "not_after": body.not_after}
+        done.append(hand.deliver(record, out, publish=out is None) | scope)
     problems: list[str] = []
-    records = {each["record"] for each in done}
+    records = {row["record"] for row in done}
     for hand, _, pieces in plan.parts if out is None else ():
-        for piece in _asked(hand, [each for each in pieces if each.lists], CodeForm(), keep=True):
+        for piece in _with_answers(hand, [piece for piece in pieces if piece.lists], CodeForm(), keep=True):
             problems += [
                 row["why"] for row in piece.look["statements"] if row["record"] in records and row["why"]
             ]
@@ -410,7 +412,7 @@ def take_back(
         raise ConfigError(
             f"{named} is not a statement about code that this key has signed: see comity code list"
         )
-    digests, left = {each.hex() for each in header.subject}, list[str]()
+    digests, left = {digest.hex() for digest in header.subject}, list[str]()
     signed: list[tuple[Hand, SignedRecord, Sequence[str]]] = []
     for coalition_hand in _hands(hand):
         rows = coalition_hand.reader().code_statements()
@@ -418,19 +420,21 @@ def take_back(
         same = {
             row["record"]: row for row in mine if (row["at"], row["assets"]) == (header.at, assets_of(body))
         }
-        under = {one: row["credential"] for one, row in same.items() if row["state"] != "withdrawn"}
+        under = {
+            record_id: row["credential"] for record_id, row in same.items() if row["state"] != "withdrawn"
+        }
         if coalition_hand.coalition_id() == header.coalition and record.id.hex() not in same:
             under[record.id.hex()] = (header.authority or b"").hex()
         others = (row for row in mine if row["record"] not in same and row["state"] == "counts")
         left += [row["record"] for row in others if not digests.isdisjoint(row["digests"])]
-        for some in _portions(list(under)):
-            own = next((one for one in held if one.header.coalition == coalition_hand.coalition_id()), None)
-            signer = holder_under(holder, own or coalition_hand.credential(under[some[0]]))
-            signed.append((coalition_hand, withdrawal(signer, *some), some))
+        for portion in _portions(list(under)):
+            own = next((c for c in held if c.header.coalition == coalition_hand.coalition_id()), None)
+            signer = holder_under(holder, own or coalition_hand.credential(under[portion[0]]))
+            signed.append((coalition_hand, withdrawal(signer, *portion), portion))
     if not signed:
         raise ConfigError(f"{named} was withdrawn already")
     if out is not None and len(signed) > 1:
         raise ConfigError(
             f"there are {len(signed)} records to withdraw, and --out writes only one: leave it out"
         )
-    return [at.deliver(one, out, publish=out is None) | {"withdrawn": ids} for at, one, ids in signed], left
+    return [at.deliver(r, out, publish=out is None) | {"withdrawn": ids} for at, r, ids in signed], left

@@ -19,7 +19,7 @@ def hands_of(hand: Hand) -> list[Hand]:
     """The home once for each coalition that the organization takes part in."""
     if not hand.home.has_several:
         return [hand]
-    return [hand.within(each.file.coalition) for each in taken_part_in(hand.home)]
+    return [hand.within(membership.file.coalition) for membership in taken_part_in(hand.home)]
 
 
 def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
@@ -37,15 +37,15 @@ def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
 def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
     kind, member = record.header.kind, record.header.member
-    found: list[SignedRecord] = []
+    records: list[SignedRecord] = []
     # The command warns of a coalition that is out.
     out = problems(hand.home) if hand.home.has_several else {}
     for other in hands_of(hand) if hand.home.has_several else ():
         if other.coalition_id() != record.header.coalition and other.home not in out:
             revoked = revoked_by(other, member)
-            same = (each for each in known_records(other, kind, member) if _holder(each) == _holder(record))
-            found += [each for each in same if each.id not in revoked and _is_in_time(each)]
-    return sorted(found, key=lambda credential: (credential.header.at, credential.header.number))
+            same = (held for held in known_records(other, kind, member) if _holder(held) == _holder(record))
+            records += [held for held in same if held.id not in revoked and _is_in_time(held)]
+    return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
 def _holder(record: SignedRecord) -> tuple[object, ...]:
@@ -64,9 +64,9 @@ def credentials_for_run(hand: Hand, named: str) -> list[SignedRecord]:
     Args:
         named: a credential, or several with commas between them.
     """
-    given = [hand.credential(each) for each in ([named] if Path(named).exists() else named.split(","))]
-    by_coalition = {each.header.coalition: each for each in (*counterparts(hand, given[0]), *given)}
-    return [given[0], *(each for each in by_coalition.values() if each is not given[0])]
+    chosen = [hand.credential(name) for name in ([named] if Path(named).exists() else named.split(","))]
+    by_coalition = {record.header.coalition: record for record in (*counterparts(hand, chosen[0]), *chosen)}
+    return [chosen[0], *(record for record in by_coalition.values() if record is not chosen[0])]
 
 
 def holder_under(holder: Author, credential: SignedRecord) -> Author:

@@ -100,15 +100,15 @@ def issued(
     above: SignedRecord | None = hand.credential(under) if under else None
     if above is not None and key is not None:
         author = hand.holder(key, above)
-        _require_rooted(hand, above)
+        _require_issuing_key(hand, above)
     else:
         author = hand.organization(organization_key, hand.coalition_id())
     domains = hand.domains()
     whole = partial(whole_pattern, member=author.member, domains=domains)
-    makes = [whole(each) for each in wish.assets or (() if wish.reads else ("**",))]
+    makes = [whole(text) for text in wish.assets or (() if wish.reads else ("**",))]
     assets = patterns_of(
         author.member,
-        [whole(each, of_everybody=True) for each in wish.reads],
+        [whole(text, of_everybody=True) for text in wish.reads],
         makes,
         (hand.within(author.coalition).domains_told() if wish.reads else ()) or [author.member],
     )
@@ -119,13 +119,13 @@ def issued(
     if above is not None:
         bound = widened(body, credential_body(above))
         if bound is not None:
-            said = _bound_of(credential_body(above), body, bound)
-            raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {said}")
+            hint = _bound_hint(credential_body(above), body, bound)
+            raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {hint}")
     record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
     return record, body
 
 
-def _require_rooted(hand: Hand, above: SignedRecord) -> None:
+def _require_issuing_key(hand: Hand, above: SignedRecord) -> None:
     """Raises: ConfigError: the organization has dropped the key that issued the delegator's credential."""
     held = hand.coalition() if hand.home.coalition.exists() else None
     if held is None or held.coalition != above.header.coalition or above.header.authority is not None:
@@ -158,9 +158,9 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
             )
     # A pattern has its wildcard for members only at its beginning.
     named = [
-        f"{d}{each[1:]}" if each[0] == "*" and each != "*/**" else each for each in reads for d in domains
+        f"{d}{read[1:]}" if read[0] == "*" and read != "*/**" else read for read in reads for d in domains
     ]
-    return sorted({*makes, *(extract_of(member, each) for each in named)})
+    return sorted({*makes, *(extract_of(member, pattern) for pattern in named)})
 
 
 def _body(
@@ -212,9 +212,9 @@ def _previous(hand: Hand, wish: CredentialOptions) -> bytes | None:
     if not wish.previous:
         return None
     earlier = hand.credential(wish.previous)
-    found, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
-    if found != wanted:
-        raise ConfigError(f"--previous is the credential of {found}, not of {wanted}")
+    subject, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
+    if subject != wanted:
+        raise ConfigError(f"--previous is the credential of {subject}, not of {wanted}")
     return earlier.id
 
 
@@ -234,16 +234,16 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
         lost += [f"{option} {getattr(before, field)}"] * bool(
             getattr(before, field) and not getattr(body, field)
         )
-    return [f"it allows more than the credential before. To keep the limit, add {each}" for each in lost]
+    return [f"it allows more than the credential before. To keep the limit, add {limit}" for limit in lost]
 
 
-def _bound_of(above: Credential, wanted: Credential, bound: str) -> str:
+def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
     """Tell people how the delegator's credential limits a bound, and what they can do about it."""
     foreign = sorted(set(wanted.classes) - set(above.classes))
     links = max(above.delegations, wanted.delegations + 1)
     classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))
     anew = f"issue the credential of {above.subject} anew, with {classes} --delegations {links}"
-    said: dict[str, Any] = {
+    hints: dict[str, Any] = {
         "delegations": f"It may delegate {above.delegations} more links, and the new one counts as one: {anew}.",
         "classes": (
             f"Its classes are {', '.join(above.classes)}, without {', '.join(foreign)}: name only those "
@@ -255,7 +255,7 @@ def _bound_of(above: Credential, wanted: Credential, bound: str) -> str:
         "purposes": f"Its purposes are {', '.join(above.purposes)}; name some of them (--purpose).",
         "validity": "It has expired, or expires before the new one.",
     }
-    return str(said.get(bound, ""))
+    return str(hints.get(bound, ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,16 +285,16 @@ def standing_before(hand: Hand, named: str) -> StateBeforeRevocation:
         rows = hand.reader().credentials()
     except (NodeError, ConfigError):
         return StateBeforeRevocation()
-    row = next((each for each in rows if each["credential"] == wanted), None)
+    row = next((entry for entry in rows if entry["credential"] == wanted), None)
     if row is None:
         return StateBeforeRevocation()
     automation = row["subject_kind"] == "automation"
     others = [
-        each["credential"]
-        for each in rows
-        if each["credential"] != wanted
-        and (each["key"], each["subject_kind"]) == (row["key"], "automation")
-        and each["state"] in {"in force", "replaced"}
+        other["credential"]
+        for other in rows
+        if other["credential"] != wanted
+        and (other["key"], other["subject_kind"]) == (row["key"], "automation")
+        and other["state"] in {"in force", "replaced"}
     ]
     return StateBeforeRevocation(
         row["subject"], row["state"] == "revoked", automation, tuple(others) if automation else ()
@@ -312,7 +312,7 @@ def awaited_revocation(
     client, wanted = hand.reader(), revocation.id.hex()
     until = time.monotonic() + wait_s
     while True:
-        row = next((each for each in client.revocations() if each["record"] == wanted), None)
+        row = next((entry for entry in client.revocations() if entry["record"] == wanted), None)
         if row is None:
             raise ConfigError(f"the node does not hold the revocation {wanted[:16]}")
         if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= until:

@@ -151,10 +151,10 @@ class Hand:
 
     def coalition_id(self) -> bytes:
         """Raises: ConfigError: as `coalition`."""
-        found = self.coalition().coalition
-        if found is None:
+        coalition = self.coalition().coalition
+        if coalition is None:
             raise ConfigError(f"{self.home.coalition}: the coalition is not founded yet")
-        return found
+        return coalition
 
     def domains(self) -> frozenset[str]:
         """The domains in which members of the home's coalitions write assets, or wrote them.
@@ -168,8 +168,8 @@ class Hand:
         if self.home.has_several:
             from comity.node.coalition.covered_asset_notes import reach_of
 
-            return frozenset(domain for each in self.home.places() for domain in reach_of(each).domains)
-        epochs = [epoch for each in self.home.coalitions() for epoch in read_coalition(each.coalition).epochs]
+            return frozenset(domain for place in self.home.places() for domain in reach_of(place).domains)
+        epochs = [epoch for home in self.home.coalitions() for epoch in read_coalition(home.coalition).epochs]
         members = [member for epoch in epochs for member in epoch_of(epoch).members]
         return frozenset(domain for member in members for domain in member.namespaces)
 
@@ -209,7 +209,7 @@ class Hand:
         if not known:
             return path
         card = read_card(self.home.card)
-        files = (read_coalition(each.coalition) for each in self.home.coalitions())
+        files = (read_coalition(place.coalition) for place in self.home.coalitions())
         keys = [key for f in files if coalition in (None, f.coalition) for key in f.keys_of(card.member)]
         for key in sorted(
             keys or [card.organization_key], key=lambda candidate: candidate != card.organization_key
@@ -268,12 +268,12 @@ class Hand:
                 f"{text!r} is not an id: give 64 hex digits, or at least the first {PREFIX_MIN}"
             )
         held = self.reader().ids(text)
-        found = [each for each in held if not kinds or each["kind"] in kinds]
+        matches = [row for row in held if not kinds or row["kind"] in kinds]
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds) or "record"
-        if len(found) == 1:
-            return str(found[0]["id"])
-        if found:
-            raise ConfigError(f"{len(found)} ids begin with {text}: give more digits")
+        if len(matches) == 1:
+            return str(matches[0]["id"])
+        if matches:
+            raise ConfigError(f"{len(matches)} ids begin with {text}: give more digits")
         if held:
             raise ConfigError(
                 f"{text} is the beginning of the id of {with_article(held[0]['kind'])},"
@@ -294,10 +294,10 @@ class Hand:
         if is_id(named) or is_prefix(named):
             whole = self.id_of(named, *kinds)
             answer = self.reader().record(whole)
-            found = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} of the node")
-            if found.id.hex() != whole:
+            record = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} of the node")
+            if record.id.hex() != whole:
                 raise ConfigError(f"the node answered with another record than {whole[:16]}")
-            return found
+            return record
         if not Path(named).exists() and "/" not in named and "." not in named:
             raise ConfigError(
                 f"{named}: this file does not exist, and it is not an id: an id has 64 hex digits, of which at least "

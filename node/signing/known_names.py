@@ -75,9 +75,9 @@ class KnownNames:
                 # An own asset may be named so, but it is more likely a member whose name is misspelt.
                 warnings += _unknown("member", "this coalition", (first,), self.domains)
                 continue
-            if any(_overlap(pattern, each) for each in self.patterns):
+            if any(_overlap(pattern, covered) for covered in self.patterns):
                 continue
-            paths = [each.partition("/")[2] for each in self.patterns]
+            paths = [covered.partition("/")[2] for covered in self.patterns]
             if not near_only or difflib.get_close_matches(path, paths, n=1):
                 warnings += _unknown("asset", where, (path,), sorted(set(paths)))
         return warnings
@@ -142,19 +142,19 @@ def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
 def unknown_person(hand: Hand, person: str) -> list[str]:
     """Warn if no credential that the local node holds is of this person or agent: the SPIFFE id, or its end."""
     subjects = {row["subject"] for row in hand.reader().credentials()} if person else set[str]()
-    if not person or any(each == person or each.endswith(f"/{person}") for each in subjects):
+    if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
         return []
-    names = sorted({each.removeprefix("spiffe://").partition("/")[2] for each in subjects})
+    names = sorted({subject.removeprefix("spiffe://").partition("/")[2] for subject in subjects})
     return _unknown("person or agent", "any credential here", (person,), names)
 
 
 def _of_node(coalition: Coalition) -> KnownNames:
-    policies = [each for each in coalition["policies"] if each["held"]]
+    policies = [policy for policy in coalition["policies"] if policy["held"]]
     rules = [rule for policy in policies for rule in policy.get("assets", ())]
     return KnownNames(
         domains=tuple(sorted(name for member in coalition["members"] for name in member["namespaces"])),
-        classes=tuple(each["name"] for each in coalition["authority_classes"]),
-        purposes=tuple(sorted({each["name"] for policy in policies for each in policy.get("purposes", ())})),
+        classes=tuple(row["name"] for row in coalition["authority_classes"]),
+        purposes=tuple(sorted({row["name"] for policy in policies for row in policy.get("purposes", ())})),
         data_classes=tuple(sorted({rule["data_class"] for rule in rules})),
         patterns=tuple(sorted({rule["pattern"] for rule in rules})),
     )
@@ -176,8 +176,8 @@ def names_of_file(file: CoalitionFile) -> KnownNames | None:
         return None
     return KnownNames(
         domains=tuple(sorted(name for member in file.in_force.values() for name in member.namespaces)),
-        classes=tuple(each.name for each in taxonomy.classes) if taxonomy is not None else (),
-        purposes=tuple(sorted({each.name for policy in policies for each in policy.purposes})),
+        classes=tuple(entry.name for entry in taxonomy.classes) if taxonomy is not None else (),
+        purposes=tuple(sorted({purpose.name for policy in policies for purpose in policy.purposes})),
         data_classes=tuple(sorted({rule.data_class for policy in policies for rule in policy.assets})),
         patterns=tuple(sorted({rule.pattern for policy in policies for rule in policy.assets})),
     )

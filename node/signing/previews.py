@@ -68,43 +68,43 @@ def passed(hand: Hand, realm: str) -> PassedPreview:
     """
     reader, member = hand.reader(), hand.config().member
     rows = [row for row in reader.intents() if row["member"] == member and row["realm"] == realm]
-    found: dict[tuple[str, ...], Any] = {}
+    by_slots: dict[tuple[str, ...], Any] = {}
     for row in rows:
-        told = reader.why(row["intent"])["intents"][0]
+        request = reader.why(row["intent"])["intents"][0]
         slots = tuple(sorted(f"{a['asset']}@{','.join(a['partitions'])}" for a in row["assets"]))
         # The node lists the newest first. An earlier intent for the same work does not count.
-        found.setdefault(slots, told)
-    if not found:
+        by_slots.setdefault(slots, request)
+    if not by_slots:
         raise ConfigError(f"nothing was asked for in {realm}, so nothing has passed")
-    code = str(next(iter(found.values()))["intent"]["body"]["code"]["digest"])
-    newest = [told for told in found.values() if told["intent"]["body"]["code"]["digest"] == code]
+    code = str(next(iter(by_slots.values()))["intent"]["body"]["code"]["digest"])
+    newest = [request for request in by_slots.values() if request["intent"]["body"]["code"]["digest"] == code]
     revoked_ones = {row["credential"] for row in reader.credentials() if row["state"] == "revoked"}
-    if any(told["intent"]["body"]["credential"] in revoked_ones for told in newest):
+    if any(request["intent"]["body"]["credential"] in revoked_ones for request in newest):
         raise ConfigError(f"{realm} has ended, and its versions no longer count: start it and run it again")
-    problems = [problem for told in newest for problem in _problems(told)]
+    problems = [problem for request in newest for problem in _problems(request)]
     if problems:
         raise ConfigError(f"{realm} has not passed: {'; '.join(problems)}")
-    made = [work for told in newest for work in told["work"] if work["state"] == "promoted"]
-    evidence: list[Any] = [each for told in newest for each in told["intent"].get("evidence") or ()]
-    installed = {str(each["distributions"]) for each in evidence}
+    versions = [work for request in newest for work in request["work"] if work["state"] == "promoted"]
+    evidence: list[Any] = [entry for request in newest for entry in request["intent"].get("evidence") or ()]
+    installed = {str(entry["distributions"]) for entry in evidence}
     if not installed:
         raise ConfigError(
             f"the steps of {realm} have not measured their code, so production cannot be compared"
         )
     return PassedPreview(
-        tuple(work["record"] for work in made)[:SEEN_MAX],
-        tuple(sorted({work["asset"] for work in made})),
+        tuple(work["record"] for work in versions)[:SEEN_MAX],
+        tuple(sorted({work["asset"] for work in versions})),
         tuple(sorted(installed)),
         code,
     )
 
 
-def _problems(told: Any) -> Iterable[str]:
+def _problems(request: Any) -> Iterable[str]:
     """Why an intent of a preview has not passed."""
-    assets = ", ".join(each["asset"] for each in told["intent"]["assets"])
-    promoted = [work for work in told["work"] if work["kind"] == "actuation"]
+    assets = ", ".join(output["asset"] for output in request["intent"]["assets"])
+    promoted = [work for work in request["work"] if work["kind"] == "actuation"]
     if not promoted:
-        yield f"{assets} was not materialized ({told['intent']['standing']})"
+        yield f"{assets} was not materialized ({request['intent']['standing']})"
     for work in promoted:
         if work["wrong"] is not None:
             yield f"{work['asset']}: {work['wrong']['message']}"
@@ -150,8 +150,8 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
         ConfigError: a folder does not exist, or the preview's folder is a link to another one.
         NodeError: the node does not answer.
     """
-    readers, member = [each.reader() for each in hands_of(hand)], hand.config().member
-    found = [_folder_of(folder, realm) for folder in folders]
+    readers, member = [within.reader() for within in hands_of(hand)], hand.config().member
+    paths = [_folder_of(folder, realm) for folder in folders]
     return PreviewContents(
         credentials=tuple(
             row["credential"]
@@ -170,7 +170,7 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
                 and row["standing"] in UNDECIDED
             )
         ),
-        folders=tuple(folder for folder in found if folder.exists()),
+        folders=tuple(folder for folder in paths if folder.exists()),
     )
 
 
@@ -197,9 +197,9 @@ def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> 
         NodeError: the node does not answer.
     """
     signed = [
-        (each, revoked(each, row["credential"], "preview_ended", organization_key=organization_key))
-        for each in hands_of(hand)
-        for row in each.reader().credentials()
+        (within, revoked(within, row["credential"], "preview_ended", organization_key=organization_key))
+        for within in hands_of(hand)
+        for row in within.reader().credentials()
         if row["credential"] in left.credentials
     ]
     for coalition_hand, record in signed:

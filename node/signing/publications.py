@@ -111,8 +111,8 @@ def owner_rules_warnings(hand: Hand, rules: Path | None) -> list[str]:
     names = PolicyNames()
     if held:
         # Any policy may class the asset that an owner's rules judge.
-        every = msgspec.structs.replace(held[0], assets=tuple(rule for each in held for rule in each.assets))
-        names = PolicyNames.of(every, taxonomy_of(file, newest), epoch_of(newest), held[1:])
+        joint = msgspec.structs.replace(held[0], assets=tuple(rule for body in held for rule in body.assets))
+        names = PolicyNames.of(joint, taxonomy_of(file, newest), epoch_of(newest), held[1:])
     return [
         f"{rules}:{problem.line}:{problem.column}: {problem.message}"
         + (f" ({problem.hint})" if problem.hint else "")
@@ -140,8 +140,8 @@ def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list
 
 def _consent(text: str) -> Consent:
     wanted = "CLASS=live or CLASS=standing:DAYS, e.g. released=standing:90; * stands for every other class"
-    name, _, said = text.partition("=")
-    mode, _, days = said.partition(":")
+    name, _, terms = text.partition("=")
+    mode, _, days = terms.partition(":")
     if name != "*" and not has_form(name, ClassName):
         raise ConfigError(f"--consent {text!r}: {name!r} is not a data class; write {wanted}")
     if mode == "live" and not days:
@@ -209,7 +209,7 @@ class Machines:
             type=self.kind,
             platforms=_digests(self.platforms),
             firmware=tuple(sorted(set(self.firmware))),
-            images=_digests([each.rpartition("sha256:")[2] for each in self.images]),
+            images=_digests([image.rpartition("sha256:")[2] for image in self.images]),
             roots=tuple(sorted({root for path in self.roots for root in _roots_in(path)})),
         )
 
