@@ -87,7 +87,7 @@ class FrameReader:
         if self._rest:
             self._rest += data
             # Most reads end at the end of a frame. Only a frame in pieces is copied here, once it is complete.
-            if not self._complete():
+            if not self._has_whole_frame():
                 return []
             data = bytes(self._rest)
             self._rest.clear()
@@ -107,7 +107,7 @@ class FrameReader:
         self._rest += data[start:]
         return frames
 
-    def _complete(self) -> bool:
+    def _has_whole_frame(self) -> bool:
         if len(self._rest) < LENGTH_BYTES:
             return False
         try:

@@ -111,21 +111,23 @@ class OneTopicRouter(GossipSub):
             return
         control = rpc.control
         kept = rpc_pb2.RPC()
-        for ihave in self._ours(control.ihave):
-            ids = [each for each in _distinct(ihave.messageIDs[:NAMED_MAX]) if not self._seen(each)]
-            kept.control.ihave.append(rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_written(ids)))
+        for ihave in self._of_our_topic(control.ihave):
+            ids = [msg_id for msg_id in _distinct_ids(ihave.messageIDs[:NAMED_MAX]) if not self._seen(msg_id)]
+            kept.control.ihave.append(rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_in_hex(ids)))
         for iwant in control.iwant[:1]:
-            ids = [each for each in _distinct(iwant.messageIDs[:IDS_MAX]) if each in self.mcache.msgs]
+            ids = [
+                msg_id for msg_id in _distinct_ids(iwant.messageIDs[:IDS_MAX]) if msg_id in self.mcache.msgs
+            ]
             # Each id gets an answer that is a hundred times as long as the id.
-            ids = [each for each in ids if self._answers.take(str(sender_peer_id), NOTICES_PER_S)]
-            kept.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_written(ids)))
-        kept.control.graft.extend(self._ours(control.graft))
-        for prune in self._ours(control.prune):
+            ids = [msg_id for msg_id in ids if self._answers.take(str(sender_peer_id), NOTICES_PER_S)]
+            kept.control.iwant.append(rpc_pb2.ControlIWant(messageIDs=_in_hex(ids)))
+        kept.control.graft.extend(self._of_our_topic(control.graft))
+        for prune in self._of_our_topic(control.prune):
             # Leave out the peers in it: libp2p dials them, even if `do_px` is off.
             kept.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
         await super().handle_rpc(kept, sender_peer_id)
 
-    def _ours(self, parts: Sequence[Part]) -> list[Part]:
+    def _of_our_topic(self, parts: Sequence[Part]) -> list[Part]:
         """The part about our topic, if it is among the first `PARTS_MAX`. Else empty."""
         return [part for part in parts[:PARTS_MAX] if part.topicID == self._topic][:1]
 
@@ -138,15 +140,15 @@ class OneTopicRouter(GossipSub):
         self.recent_message_deliveries.clear()
 
 
-def _distinct(named: Iterable[bytes]) -> list[bytes]:
+def _distinct_ids(spellings: Iterable[bytes]) -> list[bytes]:
     """The ids that a control message names, each once. One id can be written in many ways, of which hex is one."""
-    read = (safe_bytes_from_hex(each) for each in named)
-    return list(dict.fromkeys(each for each in read if each is not None))
+    ids = (safe_bytes_from_hex(spelling) for spelling in spellings)
+    return list(dict.fromkeys(msg_id for msg_id in ids if msg_id is not None))
 
 
-def _written(ids: Iterable[bytes]) -> list[bytes]:
+def _in_hex(ids: Iterable[bytes]) -> list[bytes]:
     """At most `IDS_MAX` of the ids, in hex, which libp2p always reads correctly."""
-    return [each.hex().encode() for each in islice(ids, IDS_MAX)]
+    return [msg_id.hex().encode() for msg_id in islice(ids, IDS_MAX)]
 
 
 class OneTopicPubsub(Pubsub):
@@ -274,7 +276,7 @@ class Libp2pGossip:
         self._listener = Listener()
         self._admission = MessageAdmission(self._topic, members, trio.current_time)
         self._outgoing: bytes | None = None
-        self._something = trio.Event()
+        self._has_outgoing = trio.Event()
         self._changed = trio.Event()
         self.failures = 0
         self.running: OneTopicPubsub | None = None
@@ -289,7 +291,7 @@ class Libp2pGossip:
             )
         # A buffer for one message. If a node publishes no more often than the port allows, the buffer is empty here.
         self._outgoing = payload
-        self._something.set()
+        self._has_outgoing.set()
 
     def look_again(self) -> None:
         """Compare the peers again, because one was connected or has gone."""
@@ -334,7 +336,7 @@ class Libp2pGossip:
                 await pubsub.subscribe(self._topic)
                 self.running = pubsub
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._follow, pubsub)
+                    nursery.start_soon(self._follow_peers, pubsub)
                     await self._publish_always(pubsub)
         finally:
             self.running = None
@@ -346,13 +348,13 @@ class Libp2pGossip:
 
     async def _publish_always(self, pubsub: OneTopicPubsub) -> None:
         while True:
-            await self._something.wait()
-            self._something = trio.Event()
+            await self._has_outgoing.wait()
+            self._has_outgoing = trio.Event()
             payload, self._outgoing = self._outgoing, None
             if payload is not None:
                 await pubsub.publish(self._topic, payload)
 
-    async def _follow(self, pubsub: OneTopicPubsub) -> None:
+    async def _follow_peers(self, pubsub: OneTopicPubsub) -> None:
         """Tell pubsub which peers are connected, after every change."""
         while True:
             self._changed = trio.Event()

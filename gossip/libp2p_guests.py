@@ -91,7 +91,7 @@ async def _send(pipe: _SecuredConnection, payload: bytes) -> None:
     await pipe.write(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
 
 
-async def _next(pipe: _SecuredConnection) -> bytes:
+async def _read_message(pipe: _SecuredConnection) -> bytes:
     """Read a request or an answer. Its writer then waits, so further bytes are an error."""
     data, end = bytearray(), LENGTH_BYTES
     while len(data) < end:
@@ -105,7 +105,7 @@ async def _next(pipe: _SecuredConnection) -> bytes:
 
 async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
     while True:
-        request = await _next(pipe)
+        request = await _read_message(pipe)
         try:
             with trio.fail_after(HANDLER_S_MAX):
                 answer = await handler(request)
@@ -132,7 +132,7 @@ class _Guest:
                 await pipe.write(WELCOME)
                 await self._serve(pipe)
             finally:
-                self._scopes = [each for each in self._scopes if each is not scope]
+                self._scopes = [other for other in self._scopes if other is not scope]
 
     def disconnect(self, keep: int = 0) -> None:
         while len(self._scopes) > keep:
@@ -169,7 +169,7 @@ class Libp2pGuests:
                         stream = await open_stream(direct(self._swarm, via), [ADMIT])
                         async with Circuit(stream).used() as pipe:
                             await pipe.write(key)
-                            await _welcome(pipe)
+                            await _await_welcome(pipe)
                             task_status.started(True)
                             task_status = trio.TASK_STATUS_IGNORED
                             await pipe.read()
@@ -198,10 +198,10 @@ class Libp2pGuests:
         async with Circuit(stream).used() as pipe:
             with trio.fail_after(HANDSHAKE_S):
                 guest_id = peer_id_of(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
-            own = {each: scope for each, (peer, scope) in self._inviters.items() if peer == inviter}
-            if guest_id in own:
-                own[guest_id].cancel()
-            elif guest_id in self._swarm.guests or len(own) >= GUESTS_PER_PEER_MAX:
+            its_guests = {guest: scope for guest, (peer, scope) in self._inviters.items() if peer == inviter}
+            if guest_id in its_guests:
+                its_guests[guest_id].cancel()
+            elif guest_id in self._swarm.guests or len(its_guests) >= GUESTS_PER_PEER_MAX:
                 return
             with trio.CancelScope() as scope, self._admitted(guest_id, partial(self._relay, inviter)):
                 self._inviters[guest_id] = inviter, scope
@@ -233,7 +233,7 @@ class Libp2pGuests:
                     await self._swarm.guests[guest_id](conn)
 
 
-async def _welcome(pipe: Circuit | ISecureConn) -> None:
+async def _await_welcome(pipe: Circuit | ISecureConn) -> None:
     """Wait for `WELCOME`, and raise `VisitError` if anything else comes."""
     with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("a welcome"):
         if await read_exactly(pipe, len(WELCOME)) == WELCOME:
@@ -262,7 +262,7 @@ class _Visit:
                 pipe, self._pipe = self._pipe or await self.open(), None
                 with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
                     await _send(pipe, payload)
-                    answer, self._pipe = await _next(pipe), pipe
+                    answer, self._pipe = await _read_message(pipe), pipe
                     return answer
                 if deadline.cancelled_caught:
                     raise VisitError(Fault.UNREACHABLE, f"the node gave no answer in {timeout_s:g} s")
@@ -291,15 +291,17 @@ class _Visit:
     async def _dial(self, address: str) -> _SecuredConnection:
         self.close()
         self._socket = BufferedSocket(await self._connect(*parse_address(address)[1:]))
-        conn = await self._enter(self._socket, self._way[0], address)
+        conn = await self._handshake(self._socket, self._way[0], address)
         for peer_id in self._way[1:]:
-            conn = await self._enter(conn, peer_id, address)
+            conn = await self._handshake(conn, peer_id, address)
         return _SecuredConnection(conn)
 
-    async def _enter(self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str) -> ISecureConn:
+    async def _handshake(
+        self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str
+    ) -> ISecureConn:
         with dial_errors(address):
             conn = await self._upgrader.upgrade_security(RawConnection(below, True), True, peer_id)
-        await _welcome(conn)
+        await _await_welcome(conn)
         return conn
 
     def close(self) -> None:

@@ -124,7 +124,7 @@ class BufferedSocket(TrioTCPStream):
         self._taken = 0
         self._ended = False
         self._unsent = bytearray()
-        _watch(stream.socket)
+        _set_keepalive(stream.socket)
 
     async def read(self, n: int | None = None) -> bytes:
         if self._taken == len(self._ahead):
@@ -340,7 +340,7 @@ class MembersSwarm(Swarm):
         raw.end_handshake()
         if isinstance(muxed, Yamux):
             await self.add_conn(muxed, "inbound")
-            self._keep(peer_id, raw)
+            self._track_socket(peer_id, raw)
             self._gate.note_member(host)
             await muxed.event_closed.wait()
         else:
@@ -350,7 +350,7 @@ class MembersSwarm(Swarm):
         self, raw_conn: IRawConnection, peer_id: PeerId, pre_scope: object = None
     ) -> SwarmConn:
         conn = await super().upgrade_outbound_raw_conn(raw_conn, peer_id, pre_scope)
-        self._keep(peer_id, raw_conn)
+        self._track_socket(peer_id, raw_conn)
         return conn
 
     async def add_conn(self, muxed_conn: IMuxedConn, direction: str = "unknown") -> SwarmConn:
@@ -412,8 +412,8 @@ class MembersSwarm(Swarm):
 
     def sever(self, peer_id: PeerId) -> None:
         """Close every connection of one peer, at once. Its streams and tasks then end by themselves."""
-        for held in self._sockets.pop(peer_id, ()):
-            held.sever()
+        for sock in self._sockets.pop(peer_id, ()):
+            sock.sever()
 
     def sever_all(self) -> None:
         """Close every connection, at once, and forget it.
@@ -424,10 +424,10 @@ class MembersSwarm(Swarm):
             self.sever(peer_id)
         self.connections.clear()
 
-    def _keep(self, peer_id: PeerId, raw_conn: IRawConnection) -> None:
-        held = raw_conn.stream if isinstance(raw_conn, RawConnection) else None
-        if isinstance(held, BufferedSocket):
-            self._sockets.setdefault(peer_id, WeakSet()).add(held)
+    def _track_socket(self, peer_id: PeerId, raw_conn: IRawConnection) -> None:
+        sock = raw_conn.stream if isinstance(raw_conn, RawConnection) else None
+        if isinstance(sock, BufferedSocket):
+            self._sockets.setdefault(peer_id, WeakSet()).add(sock)
 
     def _trim_connections(self, peer_id: PeerId) -> None:
         """Keep the newest connections. Older ones remain from before a peer went away and came back.
@@ -513,14 +513,14 @@ def new_host(seed: bytes, security: Security, proxy: Connect = trio.open_tcp_str
     if len(seed) != SEED_BYTES:
         raise ConfigError(f"the seed of the transport key has {len(seed)} bytes, not {SEED_BYTES}")
     swarm = MembersSwarm(seed, security, proxy)
-    own = tuple(swarm.notifees)
+    before = tuple(swarm.notifees)
     host = BasicHost(swarm, disable_identify_address_discovery=True)
     # The epoch names the peers. So this host does not use identify, the protocol in which peers describe themselves.
     for protocol in host.get_mux().get_protocols():
         if protocol is not None:
             host.remove_stream_handler(protocol)
     for notifee in tuple(swarm.notifees):
-        if notifee not in own:
+        if notifee not in before:
             swarm.remove_notifee(notifee)
     return host
 
@@ -606,7 +606,7 @@ def _is_late_arrival(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and "Nursery is closed to new arrivals" in str(error)
 
 
-def _watch(sock: trio.socket.SocketType) -> None:
+def _set_keepalive(sock: trio.socket.SocketType) -> None:
     """Let the kernel notice that a peer has vanished. Otherwise only the next request would, by its timeout.
 
     trio has set TCP_NODELAY already.

@@ -65,8 +65,8 @@ _PING: Final = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, 0)
 
 def direct(swarm: MembersSwarm, peer_id: PeerId) -> INetConn | None:
     """The direct connection to a peer. If there are two, it is the one with more streams, as libp2p chooses."""
-    found = (c for c in swarm.get_connections(peer_id) if not c.is_closed and not is_relayed(c.muxed_conn))
-    return max(found, key=lambda conn: len(conn.get_streams()), default=None)
+    conns = (c for c in swarm.get_connections(peer_id) if not c.is_closed and not is_relayed(c.muxed_conn))
+    return max(conns, key=lambda conn: len(conn.get_streams()), default=None)
 
 
 async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> INetStream:
@@ -113,7 +113,7 @@ class Circuit(ReadWriteCloser):
             scope.cancel()
 
     @contextmanager
-    def _lasting(self) -> Generator[None]:
+    def _until_ended(self) -> Generator[None]:
         """Cancel the body when the circuit ends, and end the circuit when the body fails.
 
         Raises:
@@ -136,7 +136,7 @@ class Circuit(ReadWriteCloser):
     async def used(self) -> AsyncGenerator[Circuit]:
         """Run the body until the circuit ends or fails. Then reset the stream."""
         try:
-            with suppress(RawConnError), self._lasting():
+            with suppress(RawConnError), self._until_ended():
                 yield self
         finally:
             self.end()
@@ -144,7 +144,7 @@ class Circuit(ReadWriteCloser):
 
     async def read(self, n: int | None = None) -> bytes:
         if not self._ahead:
-            with self._lasting():
+            with self._until_ended():
                 self._ahead = memoryview(await self._pipe.read())
                 if not self._ahead:
                     self.end()
@@ -154,7 +154,7 @@ class Circuit(ReadWriteCloser):
 
     async def write(self, data: bytes) -> None:
         self._unsent = 0
-        with self._lasting():
+        with self._until_ended():
             for start in range(0, len(data), PIECE_BYTES):
                 await self._pipe.write(data[start : start + PIECE_BYTES])
 
@@ -183,7 +183,7 @@ class Circuit(ReadWriteCloser):
 
             async def read(n: int | None = None) -> bytes:
                 # yamux itself skips a message that it cannot decrypt, and takes the next bytes for a header.
-                with self._lasting():
+                with self._until_ended():
                     data = await decrypted(n)
                 self._unheard = 0
                 return data
@@ -263,13 +263,13 @@ class Circuits:
             if is_relayed(stream.muxed_conn):
                 return
             with trio.fail_after(HANDSHAKE_S):
-                named = PeerId(await read_exactly(near, ID_BYTES))
-            with self._holding(stream.get_protocol(), near, named):
+                far = PeerId(await read_exactly(near, ID_BYTES))
+            with self._holding(stream.get_protocol(), near, far):
                 if stream.get_protocol() == RELAY:
-                    await self._relay(near, named)
+                    await self._relay(near, far)
                 else:
                     # Only the initiator knows that a direct connection is newer than the circuit, and so alive.
-                    await near.watch(await near.secure(self._swarm, named, initiator=False), lambda: False)
+                    await near.watch(await near.secure(self._swarm, far, initiator=False), lambda: False)
 
     async def _relay(self, near: Circuit, target: PeerId) -> None:
         askers = [asker for role, asker, _ in self._held if role == RELAY]

@@ -152,10 +152,10 @@ class _SharedHost:
         self.host, self.swarm = host, network
         self.transports: list[Libp2pTransport] = []
         self.guests = Libp2pGuests(host, network)
-        self.circuits = Circuits(host, network, lambda a, b: any(each.has(a, b) for each in self.transports))
+        self.circuits = Circuits(host, network, lambda a, b: any(t.has(a, b) for t in self.transports))
         network.on_inbound = self._on_inbound
         # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
-        network.circuits_with = lambda peer_id: sum(2 * (each.nodes() - 2) for each in self.knowing(peer_id))
+        network.circuits_with = lambda peer_id: sum(2 * (t.nodes() - 2) for t in self.knowing(peer_id))
         host.set_stream_handler(PROTOCOL, self._accept)
 
     def add(self, transport: Libp2pTransport) -> None:
@@ -168,7 +168,7 @@ class _SharedHost:
 
     def knowing(self, peer_id: PeerId) -> list[Libp2pTransport]:
         """The transports that have a peer. Streams that name no coalition belong to the first."""
-        return [each for each in self.transports if each.name_of(peer_id) is not None]
+        return [transport for transport in self.transports if transport.name_of(peer_id) is not None]
 
     def _on_inbound(self, peer_id: PeerId) -> None:
         for transport in self.transports:
@@ -180,10 +180,12 @@ class _SharedHost:
         try:
             meant = self.knowing(peer_id)
             if stream.get_protocol() != PROTOCOL:
-                named = await opening(pipe, DIGEST_BYTES)
-                meant = [each for each in self.knowing(peer_id) if each.coalition == named]
+                coalition = await opening(pipe, DIGEST_BYTES)
+                meant = [transport for transport in self.knowing(peer_id) if transport.coalition == coalition]
             if stream.get_protocol() == NAMED_GOSSIP:
-                handlers = (each.gossip.host.handler for each in meant if each.gossip is not None)
+                handlers = (
+                    transport.gossip.host.handler for transport in meant if transport.gossip is not None
+                )
                 if (handler := next(filter(None, handlers), None)) is not None:
                     await pipe.write(ACCEPTED)
                     await handler(stream)
@@ -243,8 +245,8 @@ class Libp2pTransport:
         self._presence = Presence()
         self._taken_over = _DuplicateKeyDetector()
         self._nursery: trio.Nursery | None = None
-        own = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
-        self.gossip = None if gossip is None else Libp2pGossip(own, self._swarm, gossip, self)
+        host = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
+        self.gossip = None if gossip is None else Libp2pGossip(host, self._swarm, gossip, self)
         self._shared.add(self)
 
     def for_coalition(self, coalition: bytes, handler: Handler) -> Libp2pTransport:
@@ -266,7 +268,7 @@ class Libp2pTransport:
             self._nursery = nursery
             try:
                 for contact in self._contacts.values():
-                    nursery.start_soon(self._keep, contact)
+                    nursery.start_soon(self._keep_streams, contact)
                 if self.gossip is not None:
                     nursery.start_soon(self.gossip.run)
                 task_status.started()
@@ -289,7 +291,7 @@ class Libp2pTransport:
 
     def has(self, *peer_ids: PeerId) -> bool:
         """Whether all of these are peers in force."""
-        return all(each in self._by_id and self._by_id[each].peer.in_force for each in peer_ids)
+        return all(peer_id in self._by_id and self._by_id[peer_id].peer.in_force for peer_id in peer_ids)
 
     def ids_connected(self) -> frozenset[PeerId]:
         """The libp2p names of the peers that can be asked at this moment."""
@@ -325,13 +327,13 @@ class Libp2pTransport:
         await self._shared.guests.receive(guest_key, handler, relay, task_status)
 
     def faults(self) -> dict[PeerName, PeerFault]:
-        found: dict[PeerName, PeerFault] = {}
+        faults: dict[PeerName, PeerFault] = {}
         for name, contact in self._contacts.items():
             if contact.rivals.are_two:
-                found[name] = PeerFault(Fault.TWICE)
+                faults[name] = PeerFault(Fault.TWICE)
             elif contact.asking is None and contact.relayed is None and contact.fault is not None:
-                found[name] = contact.fault
-        return found
+                faults[name] = contact.fault
+        return faults
 
     def relayed(self) -> dict[PeerName, PeerName]:
         return {name: c.relayed[1] for name, c in self._contacts.items() if c.relayed and c.asking is None}
@@ -354,31 +356,31 @@ class Libp2pTransport:
             if ids.get(name) != contact.peer_id:
                 self._forget(name, contact)
         for name, peer in wanted.items():
-            held = self._contacts.get(name)
-            if held is not None:
-                if peer != held.peer:
-                    self.wake(held.peer_id)
-                held.peer = peer
+            known = self._contacts.get(name)
+            if known is not None:
+                if peer != known.peer:
+                    self.wake(known.peer_id)
+                known.peer = peer
                 continue
             contact = _Contact(peer, ids[name])
             self._contacts[name] = contact
             self._by_id[contact.peer_id] = contact
             if self._nursery is not None:
-                self._nursery.start_soon(self._keep, contact)
+                self._nursery.start_soon(self._keep_streams, contact)
         self._swarm.members |= self._by_id.keys()
         self._shared.circuits.review()
 
-    def _set(self, name: PeerName, *, up: bool) -> None:
+    def _set_presence(self, name: PeerName, *, up: bool) -> None:
         self._presence.set(name, up=up)
         if self.gossip is not None:
             self.gossip.look_again()
 
-    def _changed(self, contact: _Contact, *, came: bool) -> None:
+    def _stream_changed(self, contact: _Contact, *, came: bool) -> None:
         """Note that one of our streams came or went. End the pauses of the peers for which that may matter."""
         if self._contacts.get(contact.peer.name) is not contact:
             return
         up = contact.asking is not None or contact.relayed is not None
-        self._set(contact.peer.name, up=up)
+        self._set_presence(contact.peer.name, up=up)
         for other in self._contacts.values():
             if other is contact or other.asking is not None:
                 continue
@@ -391,7 +393,7 @@ class Libp2pTransport:
     def _forget(self, name: PeerName, contact: _Contact) -> None:
         del self._contacts[name]
         del self._by_id[contact.peer_id]
-        self._set(name, up=False)
+        self._set_presence(name, up=False)
         contact.scope.cancel()
         for scope in contact.answering.values():
             scope.cancel()
@@ -433,7 +435,7 @@ class Libp2pTransport:
         if contact.answering.get(relayed) is scope:
             del contact.answering[relayed]
 
-    async def _keep(self, contact: _Contact) -> None:
+    async def _keep_streams(self, contact: _Contact) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
         with contact.scope:
             async with trio.open_nursery() as nursery:
@@ -449,7 +451,7 @@ class Libp2pTransport:
             try:
                 await self._connect(contact)
                 try:
-                    stream = await self._opened(contact, direct(self._swarm, contact.peer_id))
+                    stream = await self._open_stream(contact, direct(self._swarm, contact.peer_id))
                 except TransportError:
                     contact.turned_away += 1
                     raise
@@ -467,7 +469,7 @@ class Libp2pTransport:
             if ended_on is not None and not ended_on.is_closed:
                 self._taken_over.note()
 
-    async def _opened(self, contact: _Contact, conn: INetConn | None) -> INetStream:
+    async def _open_stream(self, contact: _Contact, conn: INetConn | None) -> INetStream:
         """Open a stream over a connection to a peer.
 
         Raises:
@@ -516,11 +518,11 @@ class Libp2pTransport:
         try:
             await stream.widen()
             contact.asking = asking
-            self._changed(contact, came=True)
+            self._stream_changed(contact, came=True)
             await asking.run()
         finally:
             contact.asking = None
-            self._changed(contact, came=False)
+            self._stream_changed(contact, came=False)
             contact.stirred.set()
             if asking.silent:
                 self._swarm.sever(contact.peer_id)
@@ -533,7 +535,7 @@ class Libp2pTransport:
             contact.stirred = trio.Event()
             if contact.asking is not None:
                 await contact.stirred.wait()
-            elif (circuit := await self._circuit(contact, nursery)) is not None:
+            elif (circuit := await self._get_circuit(contact, nursery)) is not None:
                 with suppress(TransportError):
                     await self._ask_through(contact, circuit)
                 if circuit.ended:
@@ -543,7 +545,7 @@ class Libp2pTransport:
                 await contact.stirred.wait()
             failures = 0 if contact.stirred.is_set() else failures + 1
 
-    async def _circuit(self, contact: _Contact, nursery: trio.Nursery) -> Circuit | None:
+    async def _get_circuit(self, contact: _Contact, nursery: trio.Nursery) -> Circuit | None:
         """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
         with trio.move_on_after(DIRECT_FIRST_S + TURN_S * (self._key > contact.peer.transport_key)):
@@ -560,18 +562,18 @@ class Libp2pTransport:
         return circuits.to(peer_id)
 
     async def _ask_through(self, contact: _Contact, circuit: Circuit) -> None:
-        stream = MuxedByteStream(await self._opened(contact, circuit.conn))
+        stream = MuxedByteStream(await self._open_stream(contact, circuit.conn))
         asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:
             await stream.widen()
             # The relay may be a peer of another coalition only.
             for transport in self._shared.knowing(circuit.neighbour)[:1]:
                 contact.relayed = (asking, str(transport.name_of(circuit.neighbour)))
-                self._changed(contact, came=True)
+                self._stream_changed(contact, came=True)
                 await asking.run()
         finally:
             contact.relayed = None
-            self._changed(contact, came=False)
+            self._stream_changed(contact, came=False)
             if asking.silent:
                 circuit.end()
             await stream.abandon()

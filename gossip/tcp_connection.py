@@ -46,7 +46,7 @@ async def tunnel(
     Raises:
         ProxyError: there is no tunnel.
     """
-    name, place = f"the proxy {_place(*proxy)}", _place(host, port)
+    name, place = f"the proxy {_host_and_port(*proxy)}", _host_and_port(host, port)
     lines = [
         f"CONNECT {place} HTTP/1.1",
         f"Host: {place}",
@@ -57,7 +57,7 @@ async def tunnel(
         with trio.move_on_after(PROXY_S):
             stream = await trio.open_tcp_stream(*proxy)
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())
-            status = await _status(stream)
+            status = await _read_status(stream)
             if status == HTTPStatus.OK and await stream.socket.recv(1, socket.MSG_PEEK) == _FIRST_BYTE:
                 opened, stream = stream, None
                 return opened
@@ -84,17 +84,17 @@ async def direct_or(proxied: Connect, host: str, port: int) -> trio.SocketStream
         ProxyError: neither way gives a connection.
     """
     opened: list[trio.SocketStream] = []
-    failed, said = trio.Event(), "the proxy gives no answer"
+    failed, problem = trio.Event(), "the proxy gives no answer"
 
     async def attempt(connect: Connect) -> None:
-        nonlocal said
+        nonlocal problem
         try:
             opened.append(await connect(host, port))
             nursery.cancel_scope.cancel()
         except OSError:
             failed.set()
         except ProxyError as exc:
-            said = str(exc)
+            problem = str(exc)
 
     # The proxy's own limit ends first, so that its error is known.
     with trio.move_on_after(HEAD_START_S + PROXY_S + 0.5):
@@ -106,11 +106,11 @@ async def direct_or(proxied: Connect, host: str, port: int) -> trio.SocketStream
     for spare in opened[1:]:
         spare.socket.close()
     if not opened:
-        raise ProxyError(f"a direct connection fails, and {said}")
+        raise ProxyError(f"a direct connection fails, and {problem}")
     return opened[0]
 
 
-async def _status(stream: trio.SocketStream) -> int:
+async def _read_status(stream: trio.SocketStream) -> int:
     """The status of an answer; 0 if it is not HTTP. It reads byte by byte, because the peer's data follow."""
     head = b""
     while not head.endswith((b"\n\r\n", b"\n\n")):
@@ -118,9 +118,9 @@ async def _status(stream: trio.SocketStream) -> int:
         head += byte
         if not byte or len(head) > ANSWER_BYTES_MAX or not b"HTTP/".startswith(head[:5]):
             return 0
-    found = _STATUS.match(head)
-    return int(found[1]) if found else 0
+    match = _STATUS.match(head)
+    return int(match[1]) if match else 0
 
 
-def _place(host: str, port: int) -> str:
+def _host_and_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -249,10 +249,10 @@ def parse_address(address: str) -> tuple[str, str, int]:
     Raises:
         ConfigError: the address has another form.
     """
-    found = _ADDRESS.fullmatch(address)
-    if found is None or int(found[3]) > _PORT_MAX:
+    match = _ADDRESS.fullmatch(address)
+    if match is None or int(match[3]) > _PORT_MAX:
         raise ConfigError(f"address {address!r} is not of the form /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT")
-    kind, host = found[1], found[2]
+    kind, host = match[1], match[2]
     if kind.startswith("dns"):
         valid = _HOST_NAME.fullmatch(host) is not None
     else:
@@ -263,7 +263,7 @@ def parse_address(address: str) -> tuple[str, str, int]:
             valid = False
     if not valid:
         raise ConfigError(f"address {address!r}: {host!r} is not a host of kind {kind}")
-    return kind, host, int(found[3])
+    return kind, host, int(match[3])
 
 
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:

@@ -59,8 +59,8 @@ def said_once(record: AnyRecord) -> Hashable | None:
 
 def contradict(one: AnyRecord, other: AnyRecord) -> bool:
     """Whether two verified records cannot both be honest."""
-    said = said_once(one)
-    return said is not None and said == said_once(other) and one.id != other.id
+    place = said_once(one)
+    return place is not None and place == said_once(other) and one.id != other.id
 
 
 def rule_of(record: AnyRecord) -> str:

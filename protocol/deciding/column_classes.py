@@ -72,10 +72,10 @@ def column_key(name: str) -> bytes:
 
 def stems(name: str) -> list[str]:
     """The names that a column may have had before joins renamed it, such as `email` for `email_x`."""
-    found: list[str] = []
-    while len(found) < JOINS_MAX and (joined := _JOINED.fullmatch(name)):
-        found.append(name := joined[1])
-    return found
+    names: list[str] = []
+    while len(names) < JOINS_MAX and (joined := _JOINED.fullmatch(name)):
+        names.append(name := joined[1])
+    return names
 
 
 def words_in(name: str) -> list[str]:
@@ -103,7 +103,7 @@ def keys_of_name(name: str) -> list[bytes]:
 @lru_cache(maxsize=2 * COLUMNS_MAX)
 def keys_of(name: str) -> frozenset[bytes]:
     """The keys of a column's name, of its stems, and of the wildcards that match one of these."""
-    return frozenset(key for each in (name, *stems(name)) for key in keys_of_name(each))
+    return frozenset(key for stem in (name, *stems(name)) for key in keys_of_name(stem))
 
 
 def exempting_key(asset: str, name: str) -> bytes:
@@ -113,13 +113,13 @@ def exempting_key(asset: str, name: str) -> bytes:
 
 def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The classes that obligations withhold from an output."""
-    return frozenset(str(each.parameters.get("class")) for each in obligations if each.code == WITHOUT_CLASS)
+    return frozenset(str(term.parameters.get("class")) for term in obligations if term.code == WITHOUT_CLASS)
 
 
 def keys_withheld(classed: Iterable[ClassedColumns], obligations: Iterable[Obligation]) -> frozenset[bytes]:
     """The keys of the columns that an output must not have under these obligations."""
     classes = classes_withheld(obligations)
-    return frozenset(key for each in classed if each.column_class in classes for key in each.key_set())
+    return frozenset(key for entry in classed if entry.column_class in classes for key in entry.key_set())
 
 
 def names_without(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ()) -> list[str]:

@@ -141,21 +141,23 @@ def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
     Args:
         size: the number of bytes of the body, if the body is already encoded.
     """
-    measured = _measured(body, edition, size)
-    return next((found for found in measured if found.count > found.most), None)
+    measured = _sizes(body, edition, size)
+    return next((value for value in measured if value.count > value.most), None)
 
 
-def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
+def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
     bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
     match body:
         case Intent():
             yield Excess("classes", len(body.classes), bounds.classes)
             parents = len(body.classes) * second
-            sources = sum(each.source is not None for each in body.classes)
+            sources = sum(group.source is not None for group in body.classes)
             yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
             yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
-            yield from chain.from_iterable(_of_class(each, parents, bounds, third) for each in body.classes)
+            yield from chain.from_iterable(
+                _class_sizes(group, parents, bounds, third) for group in body.classes
+            )
         case Ask():
             yield Excess("lineage", body.lineage, second)
         case Vote():
@@ -169,13 +171,13 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
         case Start():
             yield Excess("last", bool(body.last), second)
         case Actuation():
-            yield from _of_columns(body.content.columns, bounds)
+            yield from _column_sizes(body.content.columns, bounds)
             yield Excess("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
             yield Excess("bound_by", body.content.bound_by is not None, second)
         case Transition():
             yield Excess("to", body.type == "cross" or body.to is not None, third)
         case Policy():
-            yield from _of_policy(body, edition)
+            yield from _policy_sizes(body, edition)
         case Voucher() | RecognisedEpoch():
             yield Excess("recognises", 1, edition >= Edition.FOURTH)
         case Offer() | Question():
@@ -184,10 +186,10 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             return
 
 
-def _of_policy(body: Policy, edition: Edition) -> Iterator[Excess]:
+def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
     tables = [[column.name for column in rule.columns] for rule in body.assets]
     for names in (*tables, *(purpose.columns for purpose in body.purposes)):
-        yield from _of_columns(names, BOUNDS[edition])
+        yield from _column_sizes(names, BOUNDS[edition])
     named = max((len(rule.column_classes) for rule in body.assets), default=0)
     yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
     yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
@@ -196,8 +198,8 @@ def _of_policy(body: Policy, edition: Edition) -> Iterator[Excess]:
     yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
 
 
-def _of_class(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:
-    yield from _of_columns(group.columns, bounds)
+def _class_sizes(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:
+    yield from _column_sizes(group.columns, bounds)
     yield Excess("parents", len(group.parents), parents)
     yield Excess("column_notes", len(group.column_notes), COLUMNS_MAX * third)
     yield Excess("crossings", len(group.crossings), CROSSINGS_MAX * third)
@@ -205,6 +207,6 @@ def _of_class(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Ite
     yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
 
 
-def _of_columns(names: Sequence[str], bounds: Bounds) -> Iterator[Excess]:
+def _column_sizes(names: Sequence[str], bounds: Bounds) -> Iterator[Excess]:
     yield Excess("columns", len(names), bounds.columns)
     yield Excess("column_chars", max(map(len, names), default=0), bounds.column_chars)

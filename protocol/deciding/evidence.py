@@ -70,11 +70,11 @@ def tpm_named(certificate: bytes, key: bytes) -> bytes:
 
 def output_statement(asset: str, partition: str, digest: bytes, size: int, bound_by: str | None) -> bytes:
     """The bytes that a context signs about a version that it has made."""
-    said = {
+    fields = {
         "asset": asset,
         "bound_by": bound_by or "",
         "digest": digest,
         "partition": partition,
         "size": size,
     }
-    return encode({**said, "domain": "comity output v1"})
+    return encode({**fields, "domain": "comity output v1"})

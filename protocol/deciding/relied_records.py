@@ -20,31 +20,31 @@ def lineage_of(
     actuations: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The lineage of some actuations, by id, and the ids of its missing records."""
-    found: dict[bytes, R | None] = {}
+    records: dict[bytes, R | None] = {}
 
     def look(record_id: bytes) -> R | None:
-        if record_id not in found:
-            found[record_id] = find(record_id)
-        return found[record_id]
+        if record_id not in records:
+            records[record_id] = find(record_id)
+        return records[record_id]
 
     for actuation_id in sorted(actuations):
-        made = look(actuation_id)
-        if made is None or not isinstance(made.body, Actuation):
+        actuation = look(actuation_id)
+        if actuation is None or not isinstance(actuation.body, Actuation):
             continue
-        look(made.body.start)
-        intent = look(made.body.intent)
+        look(actuation.body.start)
+        intent = look(actuation.body.intent)
         if intent is not None and isinstance(intent.body, Intent) and intent.body.has_parents():
             # Versions of the same work, under the same permit.
-            for parent in set(made.body.inputs) - intent.body.inputs():
+            for parent in set(actuation.body.inputs) - intent.body.inputs():
                 look(parent)
-        if made.body.permit in found:
+        if actuation.body.permit in records:
             continue
-        permit = look(made.body.permit)
+        permit = look(actuation.body.permit)
         if permit is not None and isinstance(permit.body, Permit):
             for vote in permit.body.votes:
                 look(vote)
-    held = {i: record for i, record in found.items() if record is not None}
-    return held, tuple(sorted(found.keys() - held.keys()))
+    held = {i: record for i, record in records.items() if record is not None}
+    return held, tuple(sorted(records.keys() - held.keys()))
 
 
 def relied_on(
@@ -59,7 +59,7 @@ def relied_on(
     held = {i: record for i, record in named.items() if record is not None}
     missing = named.keys() - held.keys()
     chains = {
-        i: find(i) for each in held.values() if isinstance(each.body, Voucher) for i in each.body.epochs
+        i: find(i) for record in held.values() if isinstance(record.body, Voucher) for i in record.body.epochs
     }
     held |= {i: record for i, record in chains.items() if record is not None}
     missing |= chains.keys() - held.keys()

@@ -82,7 +82,7 @@ def list_term(code: str, name: object) -> str:
 
 def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
     """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
-    return [replace(each, lists=()) for each in replacements]
+    return [replace(replacement, lists=()) for replacement in replacements]
 
 
 def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
@@ -111,20 +111,20 @@ def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replace
 
 def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
     """The replacements in a table after one more."""
-    before = {each for each in replacements if each.code == PSEUDONYM and each.column == new.column}
+    before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM:
         return {*replacements, new} - before
-    same = (replace(each, over=()).joins(new) for each in pseudonyms_in(replacements, new.column))
+    same = (replace(old, over=()).joins(new) for old in pseudonyms_in(replacements, new.column))
     if not before:
         return {*replacements, new}
     if all(same):
         # Pseudonyms of this key stay as they are.
-        return {*replacements, *(replace(new, over=each.over) for each in before)}
+        return {*replacements, *(replace(new, over=old.over) for old in before)}
     again = (
         replace(
-            each, kind=new.kind, keys=new.keys, over=tuple(sorted({*each.keys, *each.over})), stays=new.stays
+            old, kind=new.kind, keys=new.keys, over=tuple(sorted({*old.keys, *old.over})), stays=new.stays
         )
-        for each in before
+        for old in before
     )
     return {*(set(replacements) - before), *again}
 
@@ -132,22 +132,26 @@ def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
 def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
     inputs = defaultdict[str, list[Replaced]](list)
-    for replacement in sorted({replace(each, lists=()) for each in replacements if each.code == PSEUDONYM}):
+    for replacement in sorted(
+        {replace(entry, lists=()) for entry in replacements if entry.code == PSEUDONYM}
+    ):
         inputs[replacement.via].append(replacement)
-    for some in inputs.values():
+    for of_input in inputs.values():
         # The partitions of one table.
-        pairs = (pair for pair in combinations(some, 2) if pair[0].column == pair[1].column)
+        pairs = (pair for pair in combinations(of_input, 2) if pair[0].column == pair[1].column)
         yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.joins(b) and a.column)
-    for some, others in permutations(inputs.values(), 2):
-        for one in some:
-            alike = [each for each in others if one.column and each.column == one.column] or [
-                each for each in others if each.kind == one.kind
+    for of_input, others in permutations(inputs.values(), 2):
+        for one in of_input:
+            alike = [other for other in others if one.column and other.column == one.column] or [
+                other for other in others if other.kind == one.kind
             ]
             if not any(map(one.joins, alike or others)):
-                yield from ((one, each, bool(alike) and _are_one(one, each)) for each in alike or others)
+                yield from (
+                    (one, other, bool(alike) and _should_join(one, other)) for other in alike or others
+                )
 
 
-def _are_one(one: Replaced, other: Replaced) -> bool:
+def _should_join(one: Replaced, other: Replaced) -> bool:
     """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
     is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
     return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
@@ -174,9 +178,9 @@ def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) 
 def cure(one: Replaced, other: Replaced) -> str:
     """Say how two columns get pseudonyms of one key."""
     if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
-        own = " and ".join(each.remade() for each in (one, other) if each.kind != SHARED)
-        return f"use `key=shared` in the rules, and materialize {own} again"
-    cures = dict.fromkeys(each.cure for each in (one, other) if each.cure)
+        assets = " and ".join(side.remade() for side in (one, other) if side.kind != SHARED)
+        return f"use `key=shared` in the rules, and materialize {assets} again"
+    cures = dict.fromkeys(side.cure for side in (one, other) if side.cure)
     return (
         "; ".join(cures)
         or f"use the same `key=` in both rules, and materialize {one.remade()} or {other.remade()} again"

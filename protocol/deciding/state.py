@@ -35,8 +35,8 @@ def signed_as(record: AnyRecord) -> tuple[_Signer, ...]:
     """The signer of a revocation or suspension: its key, and the group of keys that it belongs to."""
     if record.role == "organization":
         return ((record.member, ORGANIZATION),)
-    own = (record.member, record.header.key)
-    return (own, (record.member, NODES)) if record.role == "node" else (own,)
+    signer = (record.member, record.header.key)
+    return (signer, (record.member, NODES)) if record.role == "node" else (signer,)
 
 
 def _keep_first(ids: list[bytes], record_id: bytes) -> None:
@@ -45,12 +45,12 @@ def _keep_first(ids: list[bytes], record_id: bytes) -> None:
     del ids[ADVERSE_PER_SUBJECT_MAX:]
 
 
-def _in_turn(voices: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
+def _in_turn(by_key: Mapping[_RankedKey, list[bytes]]) -> list[bytes]:
     """The ids of one member's adverse records about a subject, at most `ADVERSE_PER_SUBJECT_MAX`.
 
     Keys of the same rank take turns, so no key crowds out another of its rank.
     """
-    turns = sorted((rank, turn, i) for (rank, _), ids in voices.items() for turn, i in enumerate(ids))
+    turns = sorted((rank, turn, i) for (rank, _), ids in by_key.items() for turn, i in enumerate(ids))
     return [i for _, _, i in turns[:ADVERSE_PER_SUBJECT_MAX]]
 
 
@@ -98,10 +98,10 @@ class State:
                 by_signer = self._taken_back.setdefault(subject, {})
                 _keep_first(by_signer.setdefault(signer, []), record.id)
         elif record.is_adverse():
-            voice = (_RANKS[record.role], header.key)
+            ranked_key = (_RANKS[record.role], header.key)
             for subject in header.subject:
-                voices = self._reported.setdefault(subject, {}).setdefault(record.member, {})
-                _keep_first(voices.setdefault(voice, []), record.id)
+                by_key = self._reported.setdefault(subject, {}).setdefault(record.member, {})
+                _keep_first(by_key.setdefault(ranked_key, []), record.id)
         self._kinds.setdefault(header.kind, set()).add(record.id)
         self._sorted_kinds.pop(header.kind, None)
         key = number_key(record)
@@ -110,7 +110,7 @@ class State:
         self._named.setdefault((header.kind, header.member, header.name), set()).add(record.id)
         return True
 
-    def _bring(self, ids: Iterable[bytes]) -> None:
+    def _load(self, ids: Iterable[bytes]) -> None:
         """Read those of the records that are not in memory, and the authorities above them."""
         wanted = self.unread.take(ids)
         if wanted and self._read is not None:
@@ -119,11 +119,11 @@ class State:
     def bring_about(self, subjects: Iterable[bytes]) -> None:
         """Read the records about some subjects that are not in memory."""
         if self.unread:
-            self._bring(self.unread.about(subjects))
+            self._load(self.unread.about(subjects))
 
     def get(self, record_id: bytes) -> AnyRecord | None:
         if record_id in self.unread:
-            self._bring((record_id,))
+            self._load((record_id,))
         return self._by_id.get(record_id)
 
     def __contains__(self, record_id: object) -> bool:
@@ -134,7 +134,7 @@ class State:
 
     def __iter__(self) -> Iterator[AnyRecord]:
         """All records in the order of their ids."""
-        self._bring(self.unread.all())
+        self._load(self.unread.all())
         for record_id in sorted(self._by_id):
             yield self._by_id[record_id]
 
@@ -144,7 +144,7 @@ class State:
 
     def of_kind(self, kind: str) -> list[AnyRecord]:
         """All records of a kind, in the order of their ids."""
-        self._bring(self.unread.of_kind(kind))
+        self._load(self.unread.of_kind(kind))
         if kind not in self._sorted_kinds:
             self._sorted_kinds[kind] = tuple(sorted(self._kinds.get(kind, ())))
         return [self._by_id[record_id] for record_id in self._sorted_kinds[kind]]
@@ -167,22 +167,22 @@ class State:
             may_take_back: gives the keys that may take a subject back: each a member with the id of one key, or with
                 `ORGANIZATION` or `NODES` for a group of keys. Without it, every organization's own keys may.
         """
-        found: set[bytes] = set()
+        ids: set[bytes] = set()
         subjects = tuple(subjects)
         self.bring_about(subjects)
         for subject in subjects:
-            for voices in self._reported.get(subject, {}).values():
-                found.update(_in_turn(voices))
+            for by_key in self._reported.get(subject, {}).values():
+                ids.update(_in_turn(by_key))
             by_signer = self._taken_back.get(subject)
             if by_signer:
-                own = self._organizations.get(subject, ())
-                for signer in may_take_back(subject) if may_take_back is not None else own:
-                    found.update(by_signer.get(signer, ()))
-        return tuple(self._by_id[i] for i in sorted(found))
+                organizations = self._organizations.get(subject, ())
+                for signer in may_take_back(subject) if may_take_back is not None else organizations:
+                    ids.update(by_signer.get(signer, ()))
+        return tuple(self._by_id[i] for i in sorted(ids))
 
     def rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other records with the same author, kind, name and number. If there is one, neither record counts."""
-        self._bring(self.unread.named(record.header))
+        self._load(self.unread.named(record.header))
         key = number_key(record)
         ids = self._numbered.get(key, set()) if key is not None else set[bytes]()
         return tuple(self._by_id[i] for i in sorted(ids - {record.id}))
@@ -190,6 +190,6 @@ class State:
     def successors(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Records of the same organization, kind and name with a higher number."""
         header = record.header
-        self._bring(self.unread.named(header))
+        self._load(self.unread.named(header))
         ids = self._named.get((header.kind, header.member, header.name), set())
         return tuple(self._by_id[i] for i in sorted(ids) if self._by_id[i].header.number > header.number)

@@ -69,7 +69,7 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     naming = [parameters[name] for name in _NAMING if name in parameters]
     others = [(name, value) for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)]
     if period_of(code, parameters) is not None:
-        others = [each for each in others if each[0] != PERIOD]
+        others = [pair for pair in others if pair[0] != PERIOD]
     if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
         match code, others:
             case "pseudonym", []:
@@ -139,14 +139,14 @@ def columns_of(parameters: Parameters, names: Collection[str] = ()) -> list[str]
     if "column" in parameters:
         return [str(parameters["column"])]
     named = str(parameters.get("columns", ""))
-    return [column_as_written(each) for each in named.split("|") if each]
+    return [column_as_written(column) for column in named.split("|") if column]
 
 
 def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
     """The parameters of as few obligations as possible that name these columns in place of a class."""
     others = {name: value for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)}
     lists = [""]
-    for name in (column_in_term(each).replace("|", "_x007C_") for each in columns):
+    for name in (column_in_term(column).replace("|", "_x007C_") for column in columns):
         if len(name) > NAME_BYTES_MAX:
             # No step can meet an obligation that still names its class.
             yield dict(parameters)
@@ -154,7 +154,7 @@ def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict
             lists[-1] += f"|{name}"
         else:
             lists.append(f"|{name}")
-    yield from ({**others, "columns": each[1:]} for each in lists if each)
+    yield from ({**others, "columns": names[1:]} for names in lists if names)
 
 
 def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()) -> list[Change]:
@@ -185,14 +185,14 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
 
 
 def _strictest(changes: list[Change]) -> Change:
-    code = min((each.code for each in changes), key=REPLACEMENTS.index)
-    first, *others = (each for each in changes if each.code == code)
-    amounts = [each.amount for each in (first, *others)]
-    if all((each.how, each.amount) == (first.how, first.amount) for each in others):
+    code = min((change.code for change in changes), key=REPLACEMENTS.index)
+    first, *others = (change for change in changes if change.code == code)
+    amounts = [change.amount for change in (first, *others)]
+    if all((change.how, change.amount) == (first.how, first.amount) for change in others):
         return first
     if code == FIXED:
         return Change(FIXED, first.column)
-    if code == PSEUDONYM or any(each.how != first.how for each in others):
+    if code == PSEUDONYM or any(change.how != first.how for change in others):
         raise DecodeError(f"two rules ask for different kinds of {code} in the column {first.column!r}")
     if first.how == "to":
         return replace(first, amount="year")

@@ -119,8 +119,8 @@ def origin_of(to: bytes, versions: Iterable[bytes]) -> bytes:
 
 def entry_of(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
     """The digest by which a statement names one crossing into one output."""
-    said = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
-    return sha256(encode({**said, "domain": "comity entry v1"}))
+    fields = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
+    return sha256(encode({**fields, "domain": "comity entry v1"}))
 
 
 def stand_in(coalition: bytes, name: str) -> str:
@@ -131,5 +131,5 @@ def stand_in(coalition: bytes, name: str) -> str:
 
 def stands_for(owner: str, coalition: bytes | None = None) -> bool:
     """Whether an owner is the stand-in of a coalition, or of any."""
-    found = _STAND_IN.fullmatch(owner)
-    return found is not None and (coalition is None or coalition.hex().startswith(found[1]))
+    match = _STAND_IN.fullmatch(owner)
+    return match is not None and (coalition is None or coalition.hex().startswith(match[1]))

@@ -111,8 +111,8 @@ def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
         value: bytes | tuple[bytes, ...] | None = getattr(body, name)
         wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
     if isinstance(body, Misbehaviour):
-        shown = (each.header.authority for each in contradicting(body))
-        wanted.update(authority for authority in shown if authority is not None)
+        authorities = (signed.header.authority for signed in contradicting(body))
+        wanted.update(authority for authority in authorities if authority is not None)
     return tuple(sorted(wanted - {record.id}))
 
 
@@ -145,16 +145,16 @@ def close(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""
-    found: dict[bytes, R] = {}
+    records: dict[bytes, R] = {}
     missing: list[bytes] = []
     for record_id, record in closure(targets, find):
         if record is None:
             missing.append(record_id)
         else:
-            found[record_id] = record
-    return found, tuple(sorted(missing))
+            records[record_id] = record
+    return records, tuple(sorted(missing))
 
 
 def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:
     """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
-    return frozenset(each for epoch in used if epoch in epochs for each in epochs[epoch].governing())
+    return frozenset(body for epoch in used if epoch in epochs for body in epochs[epoch].governing())

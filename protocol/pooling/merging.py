@@ -190,7 +190,7 @@ class _Merger:
                 return PooledBins(*self._basis(cells), _spans(cells))
             case _:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
-                low, high = _added(
+                low, high = _sum_range(
                     [
                         cell
                         if isinstance(cell, Count)
@@ -244,7 +244,7 @@ def _values(sums: Iterable[Sum]) -> int:
     return sum(int(part.values) for part in sums)
 
 
-def _added(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
+def _sum_range(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
     highs = [int(count.high) for count in counts if count.high is not None]
     return str(sum(int(count.low) for count in counts)), str(sum(highs)) if len(highs) == len(
         counts
@@ -258,7 +258,7 @@ def _spans(cells: Iterable[Cell]) -> tuple[Span, ...]:
         for last, count in runs:
             counts[first, last].append(count)
             first = last + 1
-    return tuple(Span(*bins, *_added(counts[bins])) for bins in sorted(counts))
+    return tuple(Span(*bins, *_sum_range(counts[bins])) for bins in sorted(counts))
 
 
 def decimal_text(number: Fraction) -> str:
@@ -277,13 +277,13 @@ def quantile_bounds(column: Column, cell: PooledBins, share: Fraction) -> tuple[
     """The range that holds a quantile of the values in the bins, whether it is interpolated or not."""
 
     def may_be_below(edge: int) -> bool:
-        _, below = _added([span for span in cell.spans if span.first <= edge])
-        above, _ = _added([span for span in cell.spans if span.first > edge])
+        _, below = _sum_range([span for span in cell.spans if span.first <= edge])
+        above, _ = _sum_range([span for span in cell.spans if span.first > edge])
         return below is None or int(below) > share * (int(below) + int(above) - 1)
 
     def is_below(edge: int) -> bool:
-        below, _ = _added([span for span in cell.spans if span.last <= edge])
-        _, above = _added([span for span in cell.spans if span.last > edge])
+        below, _ = _sum_range([span for span in cell.spans if span.last <= edge])
+        _, above = _sum_range([span for span in cell.spans if span.last > edge])
         return above is not None and share * (int(below) + int(above) - 1) <= int(below) - 1
 
     places, is_whole = range(len(column.edges)), column.type == "integer"

@@ -65,7 +65,7 @@ def encode(form: msgspec.Struct | Value) -> bytes:
         LocalProtocolError: the value holds a float, a null, an integer beyond 64 bits signed, a text longer than
             `STRING_BYTES_MAX`, or a map with keys that are not text; or it is nested deeper than `DEPTH_MAX`.
     """
-    plain = _written_plainly(form) if isinstance(form, Form) else None
+    plain = _encode_fast(form) if isinstance(form, Form) else None
     if plain is not None:
         return plain
     value = msgspec.to_builtins(form, builtin_types=(bytes,), order="sorted")
@@ -140,17 +140,17 @@ def _decoder(form: type[T]) -> msgspec.msgpack.Decoder[T]:
     return known
 
 
-_again = msgspec.msgpack.Encoder(order="sorted")
+_encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
-def _written_plainly(form: Form) -> bytes | None:
+def _encode_fast(form: Form) -> bytes | None:
     """Write a form on a fast path. Return None if it is long, or if a value is not of its field's type.
 
     Most forms take this path; `encode` checks the others fully. The types of fields are within the value model, so a
     form that can be read back is, too. A test checks that both encoders write the same bytes.
     """
     try:
-        data = _again.encode(form)
+        data = _encoder.encode(form)
         if len(data) > STRING_BYTES_MAX:
             return None
         _decoder(type(form)).decode(data)
@@ -169,7 +169,7 @@ def _read_plainly(data: bytes, form: type[T], bytes_max: int, array_max: int) ->
         return None
     try:
         typed = _decoder(form).decode(data)
-        return typed if _again.encode(typed) == data else None
+        return typed if _encoder.encode(typed) == data else None
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError):
         return None
 

@@ -96,8 +96,8 @@ def sha256(data: bytes) -> bytes:
 
 def member_of(name: str) -> str:
     """The trust domain that a SPIFFE id or an asset id begins with. Empty if the name begins with no trust domain."""
-    found = _DOMAIN_OF.match(name)
-    return found.group(1) if found else ""
+    match = _DOMAIN_OF.match(name)
+    return match.group(1) if match else ""
 
 
 def has_form(value: object, form: Any) -> bool:
@@ -114,15 +114,15 @@ def pattern_matches(pattern: str, asset: str) -> bool:
     """Whether an asset id falls under an `AssetPattern`."""
     if "*" not in pattern:
         return pattern == asset
-    wanted, given = pattern.split("/"), asset.split("/")
-    if wanted[0] not in ("*", given[0]):
+    wanted, segments = pattern.split("/"), asset.split("/")
+    if wanted[0] not in ("*", segments[0]):
         return False
     for index, part in enumerate(wanted[1:], start=1):
         if part == "**":
-            return len(given) > index
-        if index >= len(given) or part not in ("*", given[index]):
+            return len(segments) > index
+        if index >= len(segments) or part not in ("*", segments[index]):
             return False
-    return len(wanted) == len(given)
+    return len(wanted) == len(segments)
 
 
 def pattern_within(inner: str, outer: str) -> bool:

@@ -105,7 +105,7 @@ def column_spelled(name: str) -> str:
 def column_in_term(name: str) -> str:
     """A column's name as a rule names it: `Fälle` as in `min_count(column=F_x00E4_lle, least=5)`."""
     return _NOT_IN_TERMS.sub(
-        lambda match: "".join(f"_x{ord(each):04X}_" for each in match[0]), column_spelled(name)
+        lambda match: "".join(f"_x{ord(character):04X}_" for character in match[0]), column_spelled(name)
     )
 
 

@@ -43,7 +43,7 @@ ROOTS: Final = "a roots file"
 TAXONOMY: Final = "a taxonomy"
 SETTINGS: Final = "the settings of a node"
 _ROOTS: Final = frozenset({"coalition", "epoch_number", "epoch"})
-_TELLING: Final[tuple[tuple[str, frozenset[str]], ...]] = (
+_KEYS_OF_KINDS: Final[tuple[tuple[str, frozenset[str]], ...]] = (
     (CARD, frozenset({"organization_key", "node_key"})),
     (COALITION, frozenset({"members", "records", "draft"})),
     (ROOTS, _ROOTS),
@@ -82,7 +82,7 @@ class TomlFormat:
     @staticmethod
     def of(form: Any) -> TomlFormat:
         """The way in which values of an annotated type are written."""
-        return next((each for each in get_args(form) if isinstance(each, TomlFormat)), TomlFormat(""))
+        return next((arg for arg in get_args(form) if isinstance(arg, TomlFormat)), TomlFormat(""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,12 +143,12 @@ class TomlDocument:
         Raises:
             ConfigError: the file is of another kind, which the message names.
         """
-        found = [kind for kind, keys in _TELLING if keys & self.values.keys()]
-        if ROOTS in found and (COALITION in found or not self.values.keys() >= _ROOTS):
-            found.remove(ROOTS)
+        kinds = [kind for kind, keys in _KEYS_OF_KINDS if keys & self.values.keys()]
+        if ROOTS in kinds and (COALITION in kinds or not self.values.keys() >= _ROOTS):
+            kinds.remove(ROOTS)
         # A file with keys of several kinds may be a wrong file of this kind: its reader names the key and its line.
-        if found and wanted not in found:
-            raise ConfigError(f"{self.source}: this is {found[0]}, not {wanted}")
+        if kinds and wanted not in kinds:
+            raise ConfigError(f"{self.source}: this is {kinds[0]}, not {wanted}")
 
     def read(self, form: Any, key: Key = (), value: Any = None) -> Any:
         """Read a value, and everything in it, by its type.
@@ -174,16 +174,16 @@ class TomlDocument:
             }
         how = TomlFormat.of(form)
         plain = parts[0] if how.wanted and how.read is None else form
-        if get_origin(plain) is tuple and fields_of(each := get_args(plain)[0]):
+        if get_origin(plain) is tuple and fields_of(element := get_args(plain)[0]):
             if not isinstance(value, list):
                 heading = ".".join(part for part in key if isinstance(part, str))
                 raise self.error(key, f"not tables; each begins with [[{heading}]]")
             tables = enumerate(cast("Sequence[Any]", value))
-            return tuple(self.read(each, (*key, index), table) for index, table in tables)
+            return tuple(self.read(element, (*key, index), table) for index, table in tables)
         try:
             return msgspec.convert(value, form) if how.read is None else how.read(value)
         except (ValueError, DecodeError) as exc:
-            raise self.error(key, _problem(exc, value, how.wanted, get_args(parts[0]))) from exc
+            raise self.error(key, _value_problem(exc, value, how.wanted, get_args(parts[0]))) from exc
 
     def _table(self, fields: Mapping[str, Field], key: Key, value: Any) -> dict[str, Any]:
         table = self._names(key, value)
@@ -206,8 +206,8 @@ class TomlDocument:
                 raise self.unknown((*key, name), tuple(fields))
         for name, field in fields.items():
             if field.required and name not in table:
-                said = TomlFormat.of(field.form).wanted or wanted.get(name, "required")
-                raise self.error((*key, name), f"missing; it is {said}")
+                description = TomlFormat.of(field.form).wanted or wanted.get(name, "required")
+                raise self.error((*key, name), f"missing; it is {description}")
 
     def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:
         """Read the whole file by a schema.
@@ -265,7 +265,7 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
         return TomlDocument(source, decoded.replace("\r\n", "\n"), tomllib.loads(decoded))
     except (ValueError, OverflowError, RecursionError) as exc:
         # Besides TOMLDecodeError: numbers too long for Python, and arrays too deep for its stack.
-        raise ConfigError(_malformed(str(exc), decoded, source)) from exc
+        raise ConfigError(_syntax_problem(str(exc), decoded, source)) from exc
 
 
 def with_value(document: TomlDocument, key: str, value: str) -> str:
@@ -306,7 +306,7 @@ def nearest(name: str, known: Sequence[str]) -> str:
     return f"did you mean {near[0]}?" if near else f"there are {', '.join(known) or 'none'}"
 
 
-def _malformed(problem: str, text: str, source: str) -> str:
+def _syntax_problem(problem: str, text: str, source: str) -> str:
     """The error of `tomllib`, with the line, and the key at the beginning of that line."""
     at = _AT_LINE.search(problem)
     if at is None:
@@ -315,15 +315,15 @@ def _malformed(problem: str, text: str, source: str) -> str:
     number = int(at[1]) if at[1] else text.rstrip().count("\n") + 1
     key = _KEY.match(lines[number - 1])
     where = f"{source}:{number}: " + (f"{key[1]}: " if key is not None else "")
-    said = problem.removesuffix(at[0])
-    if said.startswith(_TWICE):
-        return f"{where}it stands in this file already, and may stand once: {said}"
+    reason = problem.removesuffix(at[0])
+    if reason.startswith(_TWICE):
+        return f"{where}it stands in this file already, and may stand once: {reason}"
     if at[3]:
-        return f"{where}not TOML: {said}. The file ends there: was it cut off?"
+        return f"{where}not TOML: {reason}. The file ends there: was it cut off?"
     sign = lines[number - 1][int(at[2]) - 1 : int(at[2])]
     # Typographic quotes and spaces look like those of TOML.
     shown = "" if sign.isascii() else f" at the character {sign!a}"
-    return f"{where}not TOML: {said}{shown} (column {at[2]})"
+    return f"{where}not TOML: {reason}{shown} (column {at[2]})"
 
 
 @lru_cache(maxsize=1)
@@ -347,7 +347,7 @@ def _places(text: str) -> tuple[tuple[int, Key], ...]:
     for line, statement in _statements(text):
         names = _names(statement)
         if statement.lstrip().startswith("["):
-            table = _resolved(names[:-1], counts) + names[-1:]
+            table = _with_indices(names[:-1], counts) + names[-1:]
             if statement.lstrip().startswith("[["):
                 counts[table] = counts.get(table, -1) + 1
                 table = (*table, counts[table])
@@ -388,7 +388,7 @@ def _names(statement: str) -> Key:
     return tuple(names)
 
 
-def _resolved(names: Key, counts: dict[Key, int]) -> Key:
+def _with_indices(names: Key, counts: dict[Key, int]) -> Key:
     """Names with the index of the last element of each array of tables."""
     key: Key = ()
     for name in names:
@@ -404,11 +404,11 @@ def fields_of(form: Any) -> Mapping[str, Field]:
     if not (isinstance(form, type) and (is_dataclass(form) or issubclass(form, msgspec.Struct))):
         return {}
     forms = get_type_hints(form, include_extras=True)
-    given = signature(form).parameters.values()
-    return {each.name: Field(forms[each.name], each.default is Parameter.empty) for each in given}
+    fields = signature(form).parameters.values()
+    return {field.name: Field(forms[field.name], field.default is Parameter.empty) for field in fields}
 
 
-def _problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
+def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
     """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
     if isinstance(exc, DecodeError):
         return f"not {wanted} ({exc})"
@@ -417,7 +417,7 @@ def _problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) ->
     if not isinstance(exc, msgspec.ValidationError):
         # The error of an address says how to write it.
         return str(exc) if wanted in str(exc) else f"{exc}; it is {wanted}"
-    near = difflib.get_close_matches(str(value), [each for each in choices if isinstance(each, str)], n=1)
+    near = difflib.get_close_matches(str(value), [name for name in choices if isinstance(name, str)], n=1)
     # The schema's message about a pattern does not help people.
     return f"{value!r:.{_SHOWN_MAX}} is not {wanted}" + (f"; did you mean {near[0]}?" if near else "")
 
