@@ -116,8 +116,8 @@ class EpochState:
         return None
 
     def organization_keys(self, member: str) -> frozenset[bytes]:
-        found = self.members.get(member)
-        return frozenset(key_id(key) for key in found.keys) if found else frozenset()
+        entry = self.members.get(member)
+        return frozenset(key_id(key) for key in entry.keys) if entry else frozenset()
 
 
 def successor_of(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> EpochState | None:
@@ -176,9 +176,9 @@ def follow(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
     if record.header.number != current.number + 1 or body.previous != current.id:
         raise VerificationError("epoch_wrong", f"not the successor of epoch {current.number}", record.id)
     if body.certificate != certificate_after(current):
-        said = "chosen in a ballot" if current.has_ballots else "signed by all members"
+        manner = "chosen in a ballot" if current.has_ballots else "signed by all members"
         raise VerificationError(
-            "epoch_wrong", f"the successor of epoch {current.number} is {said}", record.id
+            "epoch_wrong", f"the successor of epoch {current.number} is {manner}", record.id
         )
     if body.started < current.body.started:
         raise VerificationError("epoch_wrong", "starts before its predecessor", record.id)
@@ -245,21 +245,21 @@ def commits_of(
         # Only a ballot in which a quorum speaks is verified: one member may have signed thousands of commits.
         if len({commit.header.member for _, _, commit in ballots[ballot]}) < current.quorum:
             continue
-        said: dict[str, tuple[bool, SignedRecord]] = {}
+        counted: dict[str, tuple[bool, SignedRecord]] = {}
         for is_certified, _, commit in sorted(ballots[ballot], key=lambda candidate: candidate[:2]):
             with suppress(VerificationError, DecodeError):
                 if current.counts(verify(commit, directory).as_a(Commit)):
-                    said.setdefault(commit.header.member, (is_certified, commit))
-        if len(said) >= current.quorum:
-            first = sorted(said, key=lambda member: (said[member][0], member))[: current.quorum]
-            return tuple(said[member][1] for member in sorted(first))
+                    counted.setdefault(commit.header.member, (is_certified, commit))
+        if len(counted) >= current.quorum:
+            first = sorted(counted, key=lambda member: (counted[member][0], member))[: current.quorum]
+            return tuple(counted[member][1] for member in sorted(first))
     return ()
 
 
 def without_idle(current: EpochState, record: SignedRecord) -> SignedRecord:
     """An epoch record without the signatures that nobody needs. Copies that were signed in parallel may have some."""
     members = _epoch_body(record).members
-    while (idle := _idle(record, current.body.members, members)) is not None:
+    while (idle := _idle_key(record, current.body.members, members)) is not None:
         kept = tuple(signature for signature in record.signatures if signature.key != idle)
         record = assemble(record.header_bytes, record.body_bytes, kept)
     return record
@@ -276,13 +276,13 @@ def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = (
     """
     if not records:
         raise VerificationError("epoch_missing", "an epoch chain begins with a genesis")
-    about: dict[bytes, list[SignedRecord]] = {}
+    by_epoch: dict[bytes, list[SignedRecord]] = {}
     for commit in commits:
         for subject in commit.header.subject:
-            about.setdefault(subject, []).append(commit)
+            by_epoch.setdefault(subject, []).append(commit)
     states = [found(records[0])]
     for record in records[1:]:
-        states.append(succeed(states[-1], record, about.get(record.id, ())))
+        states.append(succeed(states[-1], record, by_epoch.get(record.id, ())))
     return tuple(states)
 
 
@@ -360,8 +360,8 @@ def _keys(members: tuple[Member, ...]) -> dict[bytes, PublicKey]:
 def _require_author(record: SignedRecord, members: tuple[Member, ...]) -> None:
     """Require that the author in the header is a member, and that its key is the member's own and has signed."""
     header = record.header
-    own = {key_id(key) for member in members if member.id == header.member for key in member.keys}
-    if header.authority is not None or header.key not in own & {s.key for s in record.signatures}:
+    keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
+    if header.authority is not None or header.key not in keys & {s.key for s in record.signatures}:
         raise VerificationError("author_wrong", f"{header.member} has not signed as its author", record.id)
 
 
@@ -373,15 +373,17 @@ def _require_all(record: SignedRecord, members: tuple[Member, ...]) -> None:
 
 def _require_none_idle(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]) -> None:
     """Require that every signature is needed, so that every byte of a certificate is checked."""
-    if _idle(record, old, new) is not None:
+    if _idle_key(record, old, new) is not None:
         raise VerificationError("epoch_wrong", "carries a signature that nobody needs", record.id)
 
 
-def _idle(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]) -> bytes | None:
+def _idle_key(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]) -> bytes | None:
     """The key of a signature without which the same members would still have signed; None if there is none."""
     signed = {signature.key for signature in record.signatures}
-    rolls = [{key_id(key) for key in member.keys} for members in (old, new) for member in members]
-    return next((own for own in sorted(signed) if not any(signed & roll == {own} for roll in rolls)), None)
+    key_sets = [{key_id(key) for key in member.keys} for members in (old, new) for member in members]
+    return next(
+        (used for used in sorted(signed) if not any(signed & keys == {used} for keys in key_sets)), None
+    )
 
 
 def _state(

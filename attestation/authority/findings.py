@@ -27,12 +27,12 @@ def short(record_id: bytes) -> str:
     return record_id.hex()[:16]
 
 
-def version_named(made: AnyRecord | None) -> dict[str, Parameter]:
+def version_named(version: AnyRecord | None) -> dict[str, Parameter]:
     """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
-    if made is None or not isinstance(made.body, Actuation):
+    if version is None or not isinstance(version.body, Actuation):
         return {}
-    named: dict[str, Parameter] = {"asset": made.body.asset, "generation": made.body.generation}
-    return named | ({"partition": made.body.partition} if made.body.partition else {})
+    named: dict[str, Parameter] = {"asset": version.body.asset, "generation": version.body.generation}
+    return named | ({"partition": version.body.partition} if version.body.partition else {})
 
 
 def refuse(code: str, **parameters: Parameter) -> Finding:

@@ -57,24 +57,24 @@ def signer_of(word: Word, statement: VoucherStatement, epoch: EpochState) -> Any
     try:
         certificate = verify(decode_record(word.certificate), directory)
         directory.admit(certificate)
-        said = verify(decode_record(word.observation), directory)
+        observed = verify(decode_record(word.observation), directory)
     except (VerificationError, DecodeError):
         return None
-    header = said.header
+    header = observed.header
     is_sound = (
         is_a(certificate, NodeCertificate)
-        and is_a(said, Observation)
-        and (header.authority, header.outcome, said.body.claim) == (certificate.id, "observed", VOUCHED)
+        and is_a(observed, Observation)
+        and (header.authority, header.outcome, observed.body.claim) == (certificate.id, "observed", VOUCHED)
         and header.coalition == certificate.header.coalition == epoch.coalition
         and header.subject == (statement.digest(),)
-        and said.in_force(header.at)
+        and observed.in_force(header.at)
         and statement.not_after <= header.at + VOUCHER_S
     )
-    return said if is_sound else None
+    return observed if is_sound else None
 
 
 def _links(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _Links:
-    return tuple(each.body for each in only(RecognisedEpoch, map(find, voucher.epochs)))
+    return tuple(record.body for record in only(RecognisedEpoch, map(find, voucher.epochs)))
 
 
 @lru_cache(maxsize=KEPT_MAX)
@@ -82,8 +82,10 @@ def _quorum(voucher: Voucher, links: _Links) -> Quorum | None:
     chain, statement = _chain(links), voucher.statement
     if not chain or (chain[-1].coalition, chain[-1].id) != (statement.coalition, statement.epoch):
         return None
-    said = [each for word in voucher.words if (each := signer_of(word, statement, chain[-1])) is not None]
-    members, keys = {each.member for each in said}, {each.header.key for each in said}
+    signed = [
+        record for word in voucher.words if (record := signer_of(word, statement, chain[-1])) is not None
+    ]
+    members, keys = {record.member for record in signed}, {record.header.key for record in signed}
     is_enough = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
     return Quorum(chain, tuple(sorted(members))) if is_enough else None
 
@@ -110,7 +112,7 @@ def _next(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None
     try:
         record = decode_record(link.epoch)
         return (
-            succeed(before, record, [decode_record(each) for each in link.commits])
+            succeed(before, record, [decode_record(commit) for commit in link.commits])
             if before
             else found(record)
         )

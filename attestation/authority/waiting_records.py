@@ -47,13 +47,13 @@ class WaitingRecords:
 
     def unpark(self, authority: bytes) -> list[tuple[SignedRecord, str]]:
         """Remove the records that waited for an authority, and return them with their sources."""
-        found: list[tuple[SignedRecord, str]] = []
+        released: list[tuple[SignedRecord, str]] = []
         for source, share in self._sources.items():
             for copy in [c for c, (_, wanted) in share.items() if wanted == authority]:
                 record, _ = share.pop(copy)
                 self._bytes[source] -= _size(record)
-                found.append((record, source))
-        return sorted(found, key=lambda pair: (pair[0].id, pair[1]))
+                released.append((record, source))
+        return sorted(released, key=lambda pair: (pair[0].id, pair[1]))
 
     def wanted(self) -> tuple[bytes, ...]:
         """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""

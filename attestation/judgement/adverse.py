@@ -130,14 +130,14 @@ def authorities_of_inputs(
     They are the certificate over its key, its credential and the credentials above, if they are held. The inputs were
     made under these authorities. If one of the authorities is taken back, the inputs are marked.
     """
-    under: dict[bytes, dict[bytes, AnyRecord]] = {}
+    by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
     for record in relied.values():
         if not isinstance(record.body, Intent):
             continue
         named = (record.body.credential, record.authority)
         first = [held for i in named if i is not None and (held := find(i)) is not None]
-        under[record.id] = {each.id: each for each in first} | credentials_above(first, find)
-    return under
+        by_intent[record.id] = {link.id: link for link in first} | credentials_above(first, find)
+    return by_intent
 
 
 def weigh_adverse(
@@ -170,7 +170,7 @@ def weigh_adverse(
     # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
     whole = {**{r.id: r for r in candidates}, **relied}
     t = ask.body.t if ask is not None else now
-    silent = _taken_back(whole, relied, speakers.links, t)
+    silent = _withdrawn_reports(whole, relied, speakers.links, t)
     ordered = [whole[i] for i in sorted(whole) if i not in silent]
     fallen: frozenset[bytes] = frozenset()
     # Reports come last: a report has no effect if it was struck, or rests on an authority that was struck.
@@ -182,15 +182,15 @@ def weigh_adverse(
                 # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
                 continue
             if is_a(record, Misbehaviour):
-                hit = _prove(record, relied, ask, effects)
+                hit = _apply_proof(record, relied, ask, effects)
             elif is_a(record, RecognisedEpoch):
                 hit = _replace(record, vouchers, relied, effects, t)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
-                hit = _count(record, subjects, everything, speakers, effects, t)
-                hit = _mark(record, under, everything, effects, t) or hit
+                hit = _apply_to_subjects(record, subjects, everything, speakers, effects, t)
+                hit = _mark_intents(record, under, everything, effects, t) or hit
             elif is_a(record, Intent):
-                hit = _second_run(record, intent, relied, effects)
+                hit = _refuse_second_run(record, intent, relied, effects)
             else:
                 hit = places.effect_of(record, effects)
             if hit and record.id not in relied:
@@ -209,7 +209,7 @@ def weigh_adverse(
     )
 
 
-def _taken_back(
+def _withdrawn_reports(
     whole: Mapping[bytes, AnyRecord],
     relied: Mapping[bytes, AnyRecord],
     links: Mapping[bytes, AnyRecord],
@@ -231,7 +231,7 @@ def _taken_back(
         if record_id in relied or not is_report(record):
             continue
         way = way_up(record, links)
-        if any(takes_back(said, step, links, t) for step in way for said in about.get(step.id, ())):
+        if any(takes_back(taking, step, links, t) for step in way for taking in about.get(step.id, ())):
             silent.add(record_id)
     return frozenset(silent)
 
@@ -278,7 +278,7 @@ class _Places:
         return hit
 
 
-def _count(
+def _apply_to_subjects(
     record: AnyRecord,
     concerned: AbstractSet[bytes],
     everything: Mapping[bytes, AnyRecord],
@@ -311,10 +311,10 @@ def _count(
                 continue
             is_version = isinstance(target.body, Actuation)
             if is_version and speakers.edition >= Edition.FOURTH and says_out_of_date(record.body):
-                told = effects.against.get(subject, ())
-                if all(finding.cause.code != OUT_OF_DATE for finding in told):
+                earlier = effects.against.get(subject, ())
+                if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
                     finding = refuse("out_of_date", member=record.member, **version_named(target))
-                    effects.against[subject], hit = (*told, finding), True
+                    effects.against[subject], hit = (*earlier, finding), True
                 continue
             if is_mark(record, target):
                 hit = hit or subject not in effects.marked
@@ -330,12 +330,12 @@ def _count(
 
 def _check_named(report: AnyRecord) -> dict[str, Parameter]:
     """The check that a report names as its source, if it names one. If it names several, the first."""
-    said: object = None
+    name: object = None
     if isinstance(report.body, Verification) and report.body.checks:
-        said = report.body.checks[0].code
+        name = report.body.checks[0].code
     elif isinstance(report.body, Observation) and report.body.claim == ASSET_CHECK:
-        said = report.body.parameters.get("check")
-    return {"check": said} if isinstance(said, str) else {}
+        name = report.body.parameters.get("check")
+    return {"check": name} if isinstance(name, str) else {}
 
 
 def is_mark(report: AnyRecord, target: AnyRecord) -> bool:
@@ -344,7 +344,7 @@ def is_mark(report: AnyRecord, target: AnyRecord) -> bool:
     return says and isinstance(target.body, Actuation)
 
 
-def _mark(
+def _mark_intents(
     record: AnyRecord,
     under: Mapping[bytes, Mapping[bytes, AnyRecord]],
     everything: Mapping[bytes, AnyRecord],
@@ -363,7 +363,7 @@ def _mark(
     return bool(hit)
 
 
-def _prove(
+def _apply_proof(
     proof: VerifiedRecord[Misbehaviour],
     relied: Mapping[bytes, AnyRecord],
     ask: VerifiedRecord[Ask] | None,
@@ -385,9 +385,9 @@ def _prove(
             effects.struck[subject] = "slot_twice"
         elif proof.body.rule == "two_asks" and ask is not None and subject == ask.id:
             finding = refuse("asked_twice", member=ask.member)
-            told = effects.against.get(ask.body.intent, ())
-            if finding not in told:
-                effects.against[ask.body.intent] = (*told, finding)
+            earlier = effects.against.get(ask.body.intent, ())
+            if finding not in earlier:
+                effects.against[ask.body.intent] = (*earlier, finding)
                 hit = True
     return hit
 
@@ -401,17 +401,17 @@ def _replace(
 ) -> bool:
     """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck."""
     ended = [
-        each.id
-        for each in vouchers
-        if each.id not in effects.struck
-        and each.body.statement.epoch in later.header.subject
-        and is_replaced_by(each.body, later.body, relied.get, t)
+        voucher.id
+        for voucher in vouchers
+        if voucher.id not in effects.struck
+        and voucher.body.statement.epoch in later.header.subject
+        and is_replaced_by(voucher.body, later.body, relied.get, t)
     ]
     effects.struck.update(dict.fromkeys(ended, "superseded"))
     return bool(ended)
 
 
-def _second_run(
+def _refuse_second_run(
     record: VerifiedRecord[Intent], intent: AnyRecord, relied: Mapping[bytes, AnyRecord], effects: _Effects
 ) -> bool:
     """Refuse an intent if another run used its launch ticket, which is for one run.
@@ -419,13 +419,13 @@ def _second_run(
     Returns whether a finding was added. One finding per intent is enough.
     """
     ticket = relied.get(ticket_named(intent) or b"")
-    told = effects.against.get(intent.id, ())
+    earlier = effects.against.get(intent.id, ())
     if ticket is None or not is_second_run(intent, record, ticket):
         return False
-    if any(finding.cause.code == "ticket_used" for finding in told):
+    if any(finding.cause.code == "ticket_used" for finding in earlier):
         return False
     finding = refuse("ticket_used", ticket=short(ticket.id), run=record.body.run.run)
-    effects.against[intent.id] = (*told, finding)
+    effects.against[intent.id] = (*earlier, finding)
     return True
 
 

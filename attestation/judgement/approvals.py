@@ -41,11 +41,11 @@ def approvals_for(
     for record in only(Observation, map(relied.get, sorted(relied))):
         if record.body.claim != "approval":
             continue
-        found = _approver(record, intent, requester, relied, epoch, taxonomy, t)
-        if isinstance(found, Chain):
-            classes.update(found.classes)
+        chain = _approver(record, intent, requester, relied, epoch, taxonomy, t)
+        if isinstance(chain, Chain):
+            classes.update(chain.classes)
         else:
-            cause = Cause(code="approval_not_counted", parameters={"member": record.member, "reason": found})
+            cause = Cause(code="approval_not_counted", parameters={"member": record.member, "reason": chain})
             # One note per member is enough, however many invalid approvals the member sent.
             notes.setdefault(record.member, Finding(Mode.EXECUTE, cause))
     return frozenset(classes), tuple(notes[member] for member in sorted(notes))

@@ -83,7 +83,7 @@ class Governance:
     @property
     def sentences(self) -> dict[str, str]:
         """The sentences for people that the policies give their rules, by the id of the rule."""
-        return {rule: said for bundle in self.bundles for rule, said in bundle.policy.sentences.items()}
+        return {rule: text for bundle in self.bundles for rule, text in bundle.policy.sentences.items()}
 
     def governs(self, asset: str) -> bool:
         """Whether a policy in force has a rule for an asset."""
@@ -93,9 +93,9 @@ class Governance:
         """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
         policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
         first: dict[bytes, Recognition] = {}
-        for recognition in (each for policy in policies for each in policy.recognises):
+        for recognition in (entry for policy in policies for entry in policy.recognises):
             first.setdefault(recognition.coalition, recognition)
-        return {i: each for i, each in first.items() if not 0 < each.not_after <= t}
+        return {i: entry for i, entry in first.items() if not 0 < entry.not_after <= t}
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +116,7 @@ class AssumedNeeds:
     def reviewed(self, writer: str, owners: Iterable[str]) -> CodeFacts:
         """The facts of the supposed reviews. A review without a member is supposed of the writer and of each owner."""
         members = {
-            each for _, member in self.reviews for each in ((member,) if member else (writer, *owners))
+            name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
         }
         return CodeFacts(
             reviewers=tuple(f"spiffe://{member}/reviewer" for member in members),

@@ -70,7 +70,7 @@ class PermittedClass:
             (entry, keys_withheld([entry], self.claim.obligations))
             for entry in self.claim.state.column_classes
         )
-        return {entry.column_class for entry, own in withheld if keys & own and exempting not in own}
+        return {entry.column_class for entry, gone in withheld if keys & gone and exempting not in gone}
 
     def columns_beyond(self, columns: Iterable[str]) -> list[str]:
         """Those of some columns that the claim does not allow, ascending."""
@@ -130,12 +130,12 @@ def permitted_items(intent: Intent, permit: Permit, asset: str, partition: str) 
             continue
         if ranges and ranges[-1][1] >= len(group.items):
             return
-        for index in _places(group, partition):
+        for index in _item_indices(group, partition):
             if any(first <= index <= last for first, last in ranges):
                 yield PermittedItem(group, claim, group.items[index], intent, permit)
 
 
-def _places(group: ItemClass, partition: str) -> Iterator[int]:
+def _item_indices(group: ItemClass, partition: str) -> Iterator[int]:
     """The indices of the items for a partition. The search goes through all items only if the first does not serve."""
     first = group.index_of(partition)
     if first is not None:
@@ -143,10 +143,10 @@ def _places(group: ItemClass, partition: str) -> Iterator[int]:
         yield from (i for i, item in enumerate(group.items) if item.partition == partition and i != first)
 
 
-def item_filled(made: Actuation, intent: Intent, permit: Permit) -> PermittedItem | None:
+def item_filled(version: Actuation, intent: Intent, permit: Permit) -> PermittedItem | None:
     """The item that a version fills; None if the permit allows no item with its slot."""
-    for permitted in permitted_items(intent, permit, made.asset, made.partition):
-        if (permitted.item.generation, permitted.item.previous) == (made.generation, made.previous):
+    for permitted in permitted_items(intent, permit, version.asset, version.partition):
+        if (permitted.item.generation, permitted.item.previous) == (version.generation, version.previous):
             return permitted
     return None
 

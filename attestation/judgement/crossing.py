@@ -64,10 +64,10 @@ class Vouchers:
 
     def lacking(self, group: ItemClass, sources: Sequence[Source]) -> list[Finding]:
         """The reasons why `input_vouched` is false for a class; empty if it is true."""
-        found = {each.asset: lack for each in sources if (lack := self._lack(each)) is not None}
+        lacks = {source.asset: lack for source in sources if (lack := self._lack(source)) is not None}
         if not sources:
             return [defer("input_not_vouched", input=group.asset)]
-        return [found[name] for name in sorted(found)[:LACKS_NAMED_MAX]]
+        return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
 
     def _lack(self, source: Source) -> Finding | None:
         keys: Iterable[Key] = ()
@@ -84,16 +84,16 @@ class Vouchers:
             return defer("voucher_missing", input=source.asset, coalition=name, member=carrier)
         return None
 
-    def _keys_behind(self, made: Actuation) -> set[Key]:
-        which, intent = (made.intent, made.asset), self._case.relied.get(made.intent)
+    def _keys_behind(self, version: Actuation) -> set[Key]:
+        which, intent = (version.intent, version.asset), self._case.relied.get(version.intent)
         if which not in self._behind and is_a(intent, Intent):
-            self._behind[which] = keys_in(intent, classes_behind(intent.body, made.asset))
+            self._behind[which] = keys_in(intent, classes_behind(intent.body, version.asset))
         return self._behind.get(which, set())
 
 
 def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
-    governance, found = case.governance, list[CrossingSource]()
+    governance, sources = case.governance, list[CrossingSource]()
     for crossing in group.crossings:
         rules = [bundle.rule_for(crossing.asset) for bundle in governance.bundles] if crossing.asset else []
         named = {rule.data_class for rule in rules if rule is not None}
@@ -102,19 +102,21 @@ def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSo
             owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
             data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
         )
-        key, said = key_of(case.intent, group, crossing), crossing.vouched
+        key, vouched = key_of(case.intent, group, crossing), crossing.vouched
         if (
-            said is not None
+            vouched is not None
             and key is not None
-            and said.coalition in vouchers.recognitions
+            and vouched.coalition in vouchers.recognitions
             and vouchers.has(key)
         ):
-            tier = min(said.state.tier, vouchers.recognitions[said.coalition].tier)
-            state = msgspec.structs.replace(state, tier=tier, weight=said.state.weight)
+            tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
+            state = msgspec.structs.replace(state, tier=tier, weight=vouched.state.weight)
         elif len(governance.epoch.members) > 1:
             state = msgspec.structs.replace(state, tier=0, weight=0)
-        found.append(CrossingSource(_name(crossing), state, crossing.marked, crossing.asset is not None, key))
-    return found
+        sources.append(
+            CrossingSource(_name(crossing), state, crossing.marked, crossing.asset is not None, key)
+        )
+    return sources
 
 
 def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
@@ -135,11 +137,11 @@ def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
     """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
     recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
     for crossing in group.crossings:
-        if (said := crossing.vouched) is not None and (recognition := recognitions.get(said.coalition)):
-            if names := untranslated(said.state, recognition):
+        if (stated := crossing.vouched) is not None and (recognition := recognitions.get(stated.coalition)):
+            if names := untranslated(stated.state, recognition):
                 yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
             elif not covers(
-                crossing.state, translated(said.state, recognition, case.governance.epoch.members)
+                crossing.state, translated(stated.state, recognition, case.governance.epoch.members)
             ):
                 yield refuse("crossing_altered", coalition=recognition.name)
         if (

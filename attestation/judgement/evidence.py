@@ -91,8 +91,8 @@ class _AskRecords:
     def endorsements(self, kind: str) -> tuple[bytes, ...]:
         """The files for a kind of evidence. Their makers have signed them, so anybody may have published them."""
         bodies = (self.relied[i].body for i in sorted(self.relied))
-        found = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
-        return tuple(each.blob for each in found if each.type == kind)[:ENDORSEMENTS_MAX]
+        valid = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
+        return tuple(body.blob for body in valid if body.type == kind)[:ENDORSEMENTS_MAX]
 
     def challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
         """The challenges of other members that evidence is bound to."""
@@ -138,20 +138,20 @@ def appraise(
         expected = binding_of(intent.id, intent.header.key, body.context_key, context, body.challenges)
         if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
-        found = _of_software(context, held, compares_locks=is_third)
+        appraisal = _appraise_software(context, held, compares_locks=is_third)
         if body.type == "software":
             lines = (
-                *found.lines,
+                *appraisal.lines,
                 *_image_lines(context, Verdict(), ()),
                 _NO_DEVICE if is_third else _TOO_EARLY,
             )
-            found = replace(found, tier=min(found.tier, 1), lines=lines)
+            appraisal = replace(appraisal, tier=min(appraisal.tier, 1), lines=lines)
         elif devices_left:
-            found, devices_left = _with_device(found, body, body.type, held), 0
+            appraisal, devices_left = _with_device(appraisal, body, body.type, held), 0
         else:
             continue
-        found = replace(found, sources=frozenset(context.sources))
-        results.append(_with_freshness(found, body, held) if is_third else found)
+        appraisal = replace(appraisal, sources=frozenset(context.sources))
+        results.append(_with_freshness(appraisal, body, held) if is_third else appraisal)
     best = max(results, key=lambda result: (result.tier, result.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None
 
@@ -166,7 +166,9 @@ def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool
     return context.distributions in values.distributions and context.code in values.code
 
 
-def _of_software(context: ContextMeasurement, held: _AskRecords, *, compares_locks: bool) -> EvidenceResult:
+def _appraise_software(
+    context: ContextMeasurement, held: _AskRecords, *, compares_locks: bool
+) -> EvidenceResult:
     """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any."""
 
     def result(executables: int, line: CheckLine) -> EvidenceResult:
@@ -177,25 +179,25 @@ def _of_software(context: ContextMeasurement, held: _AskRecords, *, compares_loc
             NONE,
             CheckLine("code", 1, "The coalition names no publisher of reference values to compare with."),
         )
-    naming = [each for each in held.references() if names_software(each.body, context)]
+    naming = [record for record in held.references() if names_software(record.body, context)]
     if not naming:
         return result(
             UNRECOGNISED, CheckLine("code", 0, "No publisher recognises this code with these packages.")
         )
     naming = [r for r in naming if not compares_locks or not r.body.locks or context.lock in r.body.locks]
     if not naming:
-        found = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
-        return result(UNRECOGNISED, CheckLine("lock", 0, f"No publisher recognises {found} for this code."))
-    said = f"A publisher recognises this code with these packages: {_records(naming)}."
-    return result(AFFIRMING, CheckLine("code", TIER_MAX, said))
+        lock = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
+        return result(UNRECOGNISED, CheckLine("lock", 0, f"No publisher recognises {lock} for this code."))
+    text = f"A publisher recognises this code with these packages: {_records(naming)}."
+    return result(AFFIRMING, CheckLine("code", TIER_MAX, text))
 
 
 def _records(references: Sequence[AnyRecord]) -> str:
-    return f"record{'s' * (len(references) > 1)} {', '.join(short(each.id) for each in references)}"
+    return f"record{'s' * (len(references) > 1)} {', '.join(short(record.id) for record in references)}"
 
 
 @lru_cache(maxsize=16)
-def _verified(kind: Hardware, blob: bytes, given: VerifierContext) -> tuple[Quoted, Verdict]:
+def _device_verdict(kind: Hardware, blob: bytes, context: VerifierContext) -> tuple[Quoted, Verdict]:
     """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
     try:
         quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
@@ -203,15 +205,15 @@ def _verified(kind: Hardware, blob: bytes, given: VerifierContext) -> tuple[Quot
         return Quoted(b""), Verdict(
             [CheckLine("form", 0, "The evidence is not encoded as Comity encodes it.")]
         )
-    return quoted, verify(kind, quoted, given)
+    return quoted, verify(kind, quoted, context)
 
 
 def _with_device(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AskRecords
 ) -> EvidenceResult:
-    references = [each for each in held.references() if each.body.type == kind]
-    roots = frozenset(root for each in references for root in each.body.roots)
-    quoted, verdict = _verified(
+    references = [record for record in held.references() if record.body.type == kind]
+    roots = frozenset(root for record in references for root in record.body.roots)
+    quoted, verdict = _device_verdict(
         kind,
         evidence.blob,
         VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition),
@@ -221,17 +223,17 @@ def _with_device(
     platform = platform_of(kind, verdict)
     lines = [*verdict.lines, *software.lines]
     if kind == "tpm2":
-        lines.append(_enrolment(quoted, evidence, held))
-    naming = [each for each in references if platform in each.body.platforms]
-    said = f"A publisher recognises the platform {short(platform)}: {_records(naming)}."
+        lines.append(_enrolment_line(quoted, evidence, held))
+    naming = [record for record in references if platform in record.body.platforms]
+    text = f"A publisher recognises the platform {short(platform)}: {_records(naming)}."
     lines.append(
-        CheckLine("platform", TIER_MAX, said)
+        CheckLine("platform", TIER_MAX, text)
         if naming
         else CheckLine("platform", 1, f"No publisher recognises the platform {short(platform)}.")
     )
     lines += max(
-        (list(_demands(each.body, verdict, evidence.context)) for each in naming),
-        key=lambda some: min((line.tier for line in some), default=TIER_MAX),
+        (list(_publisher_lines(record.body, verdict, evidence.context)) for record in naming),
+        key=lambda demands: min((line.tier for line in demands), default=TIER_MAX),
         default=list(_image_lines(evidence.context, verdict, ())),
     )
     if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
@@ -243,7 +245,9 @@ def _with_device(
     return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
 
 
-def _demands(values: ReferenceValues, verdict: Verdict, context: ContextMeasurement) -> Iterator[CheckLine]:
+def _publisher_lines(
+    values: ReferenceValues, verdict: Verdict, context: ContextMeasurement
+) -> Iterator[CheckLine]:
     """The lines on what a publisher asks of a platform that it recognises."""
     yield from firmware_lines(verdict, values.firmware)
     yield from _image_lines(context, verdict, values.images)
@@ -282,7 +286,7 @@ def _register_of(image: bytes, verdict: Verdict) -> str:
     )
 
 
-def _enrolment(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> CheckLine:
+def _enrolment_line(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
     named = tpm_named(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     opened = {sha256(secret) for secret in quoted.secrets}
@@ -290,10 +294,10 @@ def _enrolment(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> Chec
         {r.member for r in held.challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
     )
     needed = challengers_needed(held.epoch)
-    said = f"The TPM has unwrapped the challenges of {_of_members(count, needed)}."
+    text = f"The TPM has unwrapped the challenges of {_members_text(count, needed)}."
     if not quoted.certificates:
-        said = "The TPM has no endorsement certificate, so nobody could wrap a secret for it."
-    return CheckLine("enrolment", TIER_MAX if count >= needed else 1, said)
+        text = "The TPM has no endorsement certificate, so nobody could wrap a secret for it."
+    return CheckLine("enrolment", TIER_MAX if count >= needed else 1, text)
 
 
 def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AskRecords) -> EvidenceResult:
@@ -302,14 +306,14 @@ def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AskRec
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
     needed = challengers_needed(held.epoch)
     freshness: Freshness = "fresh" if count >= needed else "stale" if evidence.challenges else "none"
-    said = f"It answers challenges of the last minute by {_of_members(count, needed)}."
+    reason = f"It answers challenges of the last minute by {_members_text(count, needed)}."
     if len(held.epoch.members) == 1:
-        said = "A coalition of one has nobody who could give a challenge."
-    text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {said}"
+        reason = "A coalition of one has nobody who could give a challenge."
+    text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {reason}"
     return replace(result, freshness=freshness, lines=(*result.lines, CheckLine("freshness", TIER_MAX, text)))
 
 
-def _of_members(count: int, needed: int) -> str:
+def _members_text(count: int, needed: int) -> str:
     return f"{count} other member{'' if count == 1 else 's'}" + (
         f", and it takes {needed}" if count < needed else ""
     )

@@ -55,7 +55,7 @@ def explain(case: Case) -> Explanation:
 
 def _deferred(judgement: Judgement) -> tuple[int, ...]:
     """The classes that are deferred, by their index."""
-    return tuple(i for i, each in enumerate(judgement.classes) if each.outcome.mode is Mode.DEFER)
+    return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is Mode.DEFER)
 
 
 class _Search:
@@ -74,7 +74,7 @@ class _Search:
 
     def meet(self, judgement: Judgement) -> None:
         """Add the needs of a judgement to the known needs: meeting one need may lead to another."""
-        named = union(*(each.outcome.needs for each in judgement.classes))
+        named = union(*(judged.outcome.needs for judged in judgement.classes))
         self._known = union(self._known, tuple(need for need in named if grant(need) is not None))
 
     def run(self) -> None:

@@ -85,30 +85,33 @@ def follow(
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
     own = naming(governance, group.asset)
-    came = inherited(
-        governance, [each for each in sources if not released.issuperset(each.state.owners)], relied, own
+    carried = inherited(
+        governance,
+        [source for source in sources if not released.issuperset(source.state.owners)],
+        relied,
+        own,
     )
-    _add(came, own)
+    _add(carried, own)
     made_from = defaultdict[bytes, set[bytes]](set)
     stated: ColumnsByLabel = defaultdict(set)
     for note in group.column_notes:
-        made_from[column_key(note.name)].update(*(_keys(governance, each) for each in note.sources))
+        made_from[column_key(note.name)].update(*(_keys(governance, column) for column in note.sources))
         for name in set(note.classes) - {PLAIN}:
             stated[name, group.asset].add(column_key(note.name))
     if group.columns:
-        return InheritedClasses(columns=_of_declared(governance, group, came, made_from, stated))
-    labels = _by_key(came)
+        return InheritedClasses(columns=_declared_labels(governance, group, carried, made_from, stated))
+    labels = _by_key(carried)
     for key, read in made_from.items():
-        for label in {label for each in (EVERY, *read) for label in labels[each]}:
-            came[label].add(key)
+        for label in {label for origin in (EVERY, *read) for label in labels[origin]}:
+            carried[label].add(key)
     # A state may merge the labels of one class. So a name is exempt only if nothing else gives it that class.
-    others = [*stated.items(), *((label, keys) for label, keys in came.items() if label not in own)]
+    others = [*stated.items(), *((label, keys) for label, keys in carried.items() if label not in own)]
     for name in exempt_names(governance, group.asset):
         classes = {label[0] for label, keys in others if not keys.isdisjoint({EVERY, *keys_of(name)})}
         for label in (label for label in own if label[0] not in classes):
-            came[label].add(exempting_key(group.asset, name))
-    _add(came, stated)
-    return InheritedClasses(classed=came)
+            carried[label].add(exempting_key(group.asset, name))
+    _add(carried, stated)
+    return InheritedClasses(classed=carried)
 
 
 def exempt_names(governance: Governance, asset: str) -> list[str]:
@@ -125,33 +128,33 @@ def _keys(governance: Governance, name: str) -> frozenset[bytes]:
     return keys_of(name) if governance.edition >= Edition.FOURTH else frozenset((column_key(name),))
 
 
-def _of_declared(
+def _declared_labels(
     governance: Governance,
     group: ItemClass,
-    came: ColumnsByLabel,
+    carried: ColumnsByLabel,
     made_from: Mapping[bytes, set[bytes]],
     stated: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
     """The labels of each declared column that has some."""
-    own = listing(governance, group.asset)
-    if not (came or stated or own):
+    own_listing = listing(governance, group.asset)
+    if not (carried or stated or own_listing):
         return {}
     rules = [bundle.rule_for(group.asset) for bundle in governance.bundles]
-    listed = [{each.name for each in rule.columns} if rule is not None else set[str]() for rule in rules]
+    listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
     # One policy does not lower a class that another policy has given.
     givers = {
         label: [names for names, b in zip(listed, governance.bundles, strict=True) if _gives(b, label)]
-        for label in came
+        for label in carried
     }
-    inherited, added, in_other_case = _by_key(came), _by_key(stated), _by_key(own)
-    found: dict[str, tuple[Label, ...]] = {}
+    inherited, added, in_other_case = _by_key(carried), _by_key(stated), _by_key(own_listing)
+    by_column: dict[str, tuple[Label, ...]] = {}
     exempt, of_naming = (
         set(map(column_key, exempt_names(governance, group.asset))),
         naming(governance, group.asset),
     )
     for name in group.columns:
         key, named = column_key(name), _keys(governance, name)
-        labels = {label for each in (EVERY, *named, *made_from.get(key, ())) for label in inherited[each]}
+        labels = {label for origin in (EVERY, *named, *made_from.get(key, ())) for label in inherited[origin]}
         if key in exempt:
             labels.difference_update(of_naming)
         if any(name in names for names in listed):
@@ -159,16 +162,16 @@ def _of_declared(
         else:
             labels.update(in_other_case[key])
         if labels := labels.union(added[key]):
-            found[name] = tuple(sorted(labels))
-    return found
+            by_column[name] = tuple(sorted(labels))
+    return by_column
 
 
 def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
-    found = defaultdict[bytes, list[Label]](list)
+    labels = defaultdict[bytes, list[Label]](list)
     for label, keys in classed.items():
         for key in keys:
-            found[key].append(label)
-    return found
+            labels[key].append(label)
+    return labels
 
 
 def _gives(bundle: CompiledPolicy, label: Label) -> bool:
@@ -204,13 +207,16 @@ def inherited(
         own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
             that a state says which of them a wildcard has withheld.
     """
-    came: ColumnsByLabel = defaultdict(set)
+    carried: ColumnsByLabel = defaultdict(set)
     seen: set[object] = set()
     is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
-        made = source.actuation.body if isinstance(source, Input) else None
-        kind = (source.state.column_classes, made and (made.permit, made.asset, made.content.columns))
-        if kind in seen and made is not None:
+        version = source.actuation.body if isinstance(source, Input) else None
+        kind = (
+            source.state.column_classes,
+            version and (version.permit, version.asset, version.content.columns),
+        )
+        if kind in seen and version is not None:
             continue
         seen.add(kind)
         classed = unpacked(governance, source.state.column_classes)
@@ -219,27 +225,29 @@ def inherited(
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
         elif isinstance(source, CrossingSource):
             _add(classed, given(governance, source.asset) if source.is_named else {})
-        elif made is not None and made.permit in relied:
+        elif version is not None and version.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
-            _add(classed, listing(governance, made.asset))
-            named = naming(governance, made.asset)
-            declared = _permitted(made, relied) if classed or named or own else set[str]()
-            names = declared or made.content.columns
+            _add(classed, listing(governance, version.asset))
+            named = naming(governance, version.asset)
+            declared = _permitted_columns(version, relied) if classed or named or own else set[str]()
+            names = declared or version.content.columns
             if classed and names:
                 has = {column_key(name) for name in names}
                 # The state of declared columns has judged each by its own name already.
                 is_open = not declared and governance.edition >= Edition.FOURTH
                 renamed = {column_key(name): keys_of(name) for name in names} if is_open else {}
-                exempting = {exempting_key(made.asset, name): column_key(name) for name in names if is_fifth}
+                exempting = {
+                    exempting_key(version.asset, name): column_key(name) for name in names if is_fifth
+                }
                 for keys in classed.values():
                     exempt = {exempting[key] for key in keys & exempting.keys()}
                     keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
                     keys.update(has if EVERY in keys else ())
                     keys.intersection_update(has - exempt)
-            _add(classed, _matching(governance, named, names, made.asset) if names else named)
+            _add(classed, _matching(governance, named, names, version.asset) if names else named)
             _add(classed, _matching(governance, own or {}, names))
-        _add(came, classed)
-    return came
+        _add(carried, classed)
+    return carried
 
 
 def _matching(
@@ -252,7 +260,7 @@ def _matching(
             or exempt it.
     """
     naming_it = (b for b in governance.bundles if named and asset and _keys_named(b, asset))
-    listed = [{each.name for each in rule.columns} for b in naming_it if (rule := b.rule_for(asset))]
+    listed = [{entry.name for entry in rule.columns} for b in naming_it if (rule := b.rule_for(asset))]
     lowered = listed[0].intersection(*listed) if listed else set[str]()
     exempt = set(map(column_key, exempt_names(governance, asset) if named and asset else ()))
     return {
@@ -261,13 +269,15 @@ def _matching(
     }
 
 
-def _permitted(made: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
+def _permitted_columns(version: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
     """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
-    intent, permit = relied[made.intent].as_a(Intent).body, relied[made.permit].as_a(Permit).body
-    of_asset = [each for each in permitted_classes(intent, permit.claims) if each.group.asset == made.asset]
-    if not all(each.group.columns for each in of_asset):
+    intent, permit = relied[version.intent].as_a(Intent).body, relied[version.permit].as_a(Permit).body
+    of_asset = [
+        part for part in permitted_classes(intent, permit.claims) if part.group.asset == version.asset
+    ]
+    if not all(part.group.columns for part in of_asset):
         return set()
-    return {name for each in of_asset for name in each.columns_kept()}
+    return {name for part in of_asset for name in part.columns_kept()}
 
 
 def _add(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
@@ -278,58 +288,58 @@ def _add(classed: ColumnsByLabel, more: Mapping[Label, set[bytes]]) -> None:
 
 def listing(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that the policies list for the columns of an asset."""
-    found: ColumnsByLabel = defaultdict(set)
+    classed: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
         rule = bundle.rule_for(asset)
         for name, keys in _keys_listed(rule).items() if rule is not None else ():
-            found[name, asset] |= keys
-    return found
+            classed[name, asset] |= keys
+    return classed
 
 
 @lru_cache(maxsize=LISTINGS_KEPT_MAX)
 def _keys_listed(rule: AssetRule) -> Mapping[str, set[bytes]]:
-    found = defaultdict[str, set[bytes]](set)
+    by_class = defaultdict[str, set[bytes]](set)
     for column in rule.columns:
         if column.column_class != PLAIN:
-            found[column.column_class].add(column_key(column.name))
-    return found
+            by_class[column.column_class].add(column_key(column.name))
+    return by_class
 
 
 def naming(governance: Governance, asset: str) -> ColumnsByLabel:
     """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
-    found: ColumnsByLabel = defaultdict(set)
+    classed: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
         for name, keys in _keys_named(bundle, asset).items():
-            found[name, asset] |= keys
-    return found
+            classed[name, asset] |= keys
+    return classed
 
 
 def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
     rule = bundle.rule_for(asset) if bundle.edition >= Edition.FOURTH else None
-    found = defaultdict[str, set[bytes]](set)
+    by_class = defaultdict[str, set[bytes]](set)
     for column in rule.column_classes if rule is not None else ():
         if column.column_class != PLAIN:
-            found[column.column_class].add(key_in_policy(column.name))
-    return found
+            by_class[column.column_class].add(key_in_policy(column.name))
+    return by_class
 
 
 def given(governance: Governance, asset: str) -> ColumnsByLabel:
     """The listing and the naming of an asset together."""
-    found = listing(governance, asset)
-    _add(found, naming(governance, asset))
-    return found
+    classed = listing(governance, asset)
+    _add(classed, naming(governance, asset))
+    return classed
 
 
 def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> ColumnsByLabel:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
-    found: ColumnsByLabel = defaultdict(set)
+    classed: ColumnsByLabel = defaultdict(set)
     for entry in entries:
         label = (entry.column_class, entry.origin or "")
-        found[label] |= entry.key_set() | ({EVERY} if entry.every else set())
+        classed[label] |= entry.key_set() | ({EVERY} if entry.every else set())
         if entry.listing is not None:
             keys = listing(governance, label[1])[label] if label[1] else set[bytes]()
-            found[label] |= keys if sha256(_joined(keys)) == entry.listing else {EVERY}
-    return found
+            classed[label] |= keys if sha256(_joined(keys)) == entry.listing else {EVERY}
+    return classed
 
 
 def labels_of(
@@ -413,10 +423,10 @@ def _largest(classed: Mapping[Label, set[bytes]]) -> list[Label]:
 def _merged(classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]) -> dict[Label, set[bytes]]:
     """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
     origins = Counter(label[0] for label in classed if label not in listed)
-    found: ColumnsByLabel = defaultdict(set)
+    merged: ColumnsByLabel = defaultdict(set)
     for label, keys in classed.items():
-        found[label if label in listed or origins[label[0]] == 1 else (label[0], "")] |= keys
-    return found
+        merged[label if label in listed or origins[label[0]] == 1 else (label[0], "")] |= keys
+    return merged
 
 
 def _entries(
@@ -435,7 +445,7 @@ def _joined(keys: Iterable[bytes]) -> bytes:
 
 
 def _fits(entries: Sequence[ClassedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
-    return len(entries) <= TERMS_MAX and sum(len(encode(each)) for each in entries) <= room
+    return len(entries) <= TERMS_MAX and sum(len(encode(entry)) for entry in entries) <= room
 
 
 def recorded(
@@ -448,7 +458,7 @@ def recorded(
     if not _fits(entries):
         return (), refuse("classes_many", classes_max=TERMS_MAX)
     withheld = classes_withheld(outcome.obligations)
-    if any(each.column_class in withheld and (each.every or each.listing) for each in entries):
+    if any(entry.column_class in withheld and (entry.every or entry.listing) for entry in entries):
         # Nobody could tell from the state which columns the output must not have.
         return entries, refuse("columns_undeclared", asset=group.asset)
     return entries, None

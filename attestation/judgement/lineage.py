@@ -182,11 +182,11 @@ def _start_problem(
     start = held.get(body.start)
     if start is None:
         return refuse("start_missing", asset=body.asset)
-    said = start.body
-    if not isinstance(said, Start) or start.member != actuation.member:
+    work = start.body
+    if not isinstance(work, Start) or start.member != actuation.member:
         return refuse("start_foreign", asset=body.asset)
     same = (body.permit, body.intent, body.asset, body.attempt)
-    if (said.permit, said.intent, said.asset, said.attempt) != same or not said.covers(body.partition):
+    if (work.permit, work.intent, work.asset, work.attempt) != same or not work.covers(body.partition):
         return refuse("start_foreign", asset=body.asset)
     if start.header.at >= permit.body.expires:
         return refuse("permit_expired", asset=body.asset)
@@ -196,13 +196,13 @@ def _start_problem(
 
 
 def _is_of_parent(
-    made: AnyRecord | None, child: VerifiedRecord[Actuation], intent: Intent, group: ItemClass
+    version: AnyRecord | None, child: VerifiedRecord[Actuation], intent: Intent, group: ItemClass
 ) -> bool:
     """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
-    if not is_a(made, Actuation) or made.header.outcome != "promoted":
+    if not is_a(version, Actuation) or version.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
-    return made.body.permit == child.body.permit and made.body.asset in parents
+    return version.body.permit == child.body.permit and version.body.asset in parents
 
 
 def _content_problem(
@@ -215,7 +215,7 @@ def _content_problem(
     others = set(body.inputs).difference(group.inputs)
     if others:
         others -= group.all_inputs()
-    if any(not _is_of_parent(held.get(each), actuation, permitted.intent, group) for each in others):
+    if any(not _is_of_parent(held.get(other), actuation, permitted.intent, group) for other in others):
         return refuse("lineage_wrong", asset=body.asset)
     if actuation.header.governance != state_after(claim):
         return refuse("governance_state_wrong", asset=body.asset)
@@ -226,13 +226,13 @@ def _content_problem(
     return None
 
 
-def lacks_signature(made: Actuation, claim: Claim) -> bool:
+def lacks_signature(body: Actuation, claim: Claim) -> bool:
     """Whether the voters have attested the key of a context, and that key has not signed the content."""
     if not claim.state.context_key:
         return False
-    content, key = made.content, PublicKey(suite=ED25519, value=claim.state.context_key)
-    said = output_statement(made.asset, made.partition, content.digest, content.size, content.bound_by)
-    return not verify_signature(key, said, made.signature)
+    content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)
+    message = output_statement(body.asset, body.partition, content.digest, content.size, content.bound_by)
+    return not verify_signature(key, message, body.signature)
 
 
 def state_after(claim: Claim) -> GovernanceState:
@@ -298,7 +298,7 @@ def owners_after(
 ) -> tuple[str, ...]:
     """The writer, and the owners of the inputs that have not released their say over this output."""
     released = {record.member for record in transitions if record.body.type == "release"}
-    inherited = {owner for found in inputs for owner in found.state.owners}
+    inherited = {owner for source in inputs for owner in source.state.owners}
     return tuple(sorted({writer} | (inherited - released)))
 
 

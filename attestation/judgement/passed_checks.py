@@ -32,28 +32,28 @@ def checks_passed(
         heard: relied records whose authors sign with keys in force.
         speakers: the facts that decide whether an author may report on a version.
     """
-    passed: dict[bytes, set[str]] = {made.id: set() for made in inputs}
-    versions = {made.id: made for made in inputs}
+    passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
+    versions = {version.id: version for version in inputs}
     for record in heard:
-        names = _names(record)
+        names = _passed_in(record)
         for subject in record.header.subject if names else ():
             if subject in versions and may_report(record, versions[subject], speakers):
                 passed[subject] |= names
     by_path: dict[str, set[str]] = {}
-    for made in inputs:
-        _, _, path = made.body.asset.partition("/")
-        by_path[path] = by_path.get(path, passed[made.id]) & passed[made.id]
-    every = (f"{path}:{name}" for path, names in by_path.items() for name in names)
-    return frozenset(each for each in every if len(each) <= NAME_BYTES_MAX)
+    for source in inputs:
+        _, _, path = source.body.asset.partition("/")
+        by_path[path] = by_path.get(path, passed[source.id]) & passed[source.id]
+    checks = (f"{path}:{name}" for path, names in by_path.items() for name in names)
+    return frozenset(check for check in checks if len(check) <= NAME_BYTES_MAX)
 
 
-def _names(record: AnyRecord) -> set[str]:
+def _passed_in(record: AnyRecord) -> set[str]:
     """The checks that a record says were passed."""
     if record.header.outcome != "passed":
         return set()
-    said: Iterable[object] = ()
+    names: Iterable[object] = ()
     if isinstance(record.body, Verification):
-        said = (check.code for check in record.body.checks)
+        names = (check.code for check in record.body.checks)
     elif isinstance(record.body, Observation) and record.body.claim == ASSET_CHECK:
-        said = (record.body.parameters.get("check"),)
-    return {name for name in said if isinstance(name, str) and _CHECK.fullmatch(name)}
+        names = (record.body.parameters.get("check"),)
+    return {name for name in names if isinstance(name, str) and _CHECK.fullmatch(name)}

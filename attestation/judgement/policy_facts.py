@@ -61,20 +61,20 @@ class BundleRequest:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
         rules = (bundle.rule_for(self.group.asset) for bundle in self.case.governance.bundles)
         classed = {rule.data_class for rule in rules if rule is not None}
-        return tuple(sorted(classed or {c for found in self.inputs for c in found.state.data_classes}))
+        return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
 
 
 def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault:
     """Evaluate every bundle of the epoch, and the rules of every owner of an input."""
-    said: list[BundleWorking] = []
+    workings: list[BundleWorking] = []
     bundles = request.case.governance.bundles
     for bundle in bundles:
         outcome = _evaluate(bundle.rules, bundle, request)
         if isinstance(outcome, PolicyFault):
             return Fault("policy_fault", outcome.code)
-        said.append(BundleWorking(bundle=bundle.digest, outcome=outcome))
+        workings.append(BundleWorking(bundle=bundle.digest, outcome=outcome))
     classing = next((b for b in bundles if b.rule_for(request.group.asset) is not None), bundles[0])
-    for owner in sorted({o for found in request.inputs for o in found.state.owners}):
+    for owner in sorted({o for source in request.inputs for o in source.state.owners}):
         policy = request.policies.get(owner)
         if policy is None or not policy.body.rules:
             continue
@@ -86,8 +86,8 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
         outcome = _evaluate(rules, classing, request)
         if isinstance(outcome, PolicyFault):
             return Fault("policy_fault", f"{outcome.code} in the rules of {owner}")
-        said.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
-    return tuple(said)
+        workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
+    return tuple(workings)
 
 
 def _evaluate(rules: CompiledRules, bundle: CompiledPolicy, request: BundleRequest) -> Outcome | PolicyFault:
@@ -110,12 +110,12 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
     case, group, chain = request.case, request.group, request.chain
     intent = case.intent
     rule = bundle.rule_for(group.asset)
-    input_classes = {c for found in request.inputs for c in found.state.data_classes}
+    input_classes = {c for source in request.inputs for c in source.state.data_classes}
     taxonomy = {entry.name: entry.within for entry in case.governance.taxonomy.classes}
     needed, followed = bundle.columns_of(intent.body.purpose), request.followed
     columns = _column_facts(group.columns, rule.columns if rule is not None else (), needed)
     if followed.columns:
-        columns = tuple(replace(each, followed=followed.columns.get(each.name, ())) for each in columns)
+        columns = tuple(replace(column, followed=followed.columns.get(column.name, ())) for column in columns)
     return PolicyRequest(
         subject=chain.subject if chain is not None else intent.body.requester,
         member=intent.member,
@@ -141,12 +141,12 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
             approvals=tuple(sorted(request.approvals)),
             input_checks=tuple(sorted(request.input_checks)),
             input_classes=tuple(sorted(input_classes)),
-            input_marked=any(found.marked for found in request.inputs),
-            input_owners=tuple(sorted({o for found in request.inputs for o in found.state.owners})),
-            input_purposes=tuple(sorted({found.state.purpose for found in request.inputs})),
-            input_tier_min=min((found.state.tier for found in request.inputs), default=3),
+            input_marked=any(source.marked for source in request.inputs),
+            input_owners=tuple(sorted({o for source in request.inputs for o in source.state.owners})),
+            input_purposes=tuple(sorted({source.state.purpose for source in request.inputs})),
+            input_tier_min=min((source.state.tier for source in request.inputs), default=3),
             input_vouched=request.vouched,
-            input_weight_min=min((found.state.weight for found in request.inputs), default=ONE),
+            input_weight_min=min((source.state.weight for source in request.inputs), default=ONE),
             reversible=group.reversible and not group.external_effect,
             external_effect=group.external_effect,
             solo=case.governance.epoch.is_solo,

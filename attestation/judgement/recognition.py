@@ -35,20 +35,20 @@ class AcceptedVoucher:
     quorum: Quorum
 
     def covered(self) -> Iterator[Key]:
-        said = self.record.body.statement
-        return ((said.carrier, said.coalition, entry) for entry in said.entries)
+        statement = self.record.body.statement
+        return ((statement.carrier, statement.coalition, entry) for entry in statement.entries)
 
 
 def accepted(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
 ) -> AcceptedVoucher | None:
     """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
-    said = record.body.statement
-    recognition = governance.recognitions(t).get(said.coalition)
-    if recognition is None or (said.to, said.carrier) != (governance.epoch.coalition, record.member):
+    stated = record.body.statement
+    recognition = governance.recognitions(t).get(stated.coalition)
+    if recognition is None or (stated.to, stated.carrier) != (governance.epoch.coalition, record.member):
         return None
-    quorum = quorum_behind(record.body, find) if t < said.not_after else None
-    if quorum is None or all(each.id != recognition.epoch for each in quorum.chain):
+    quorum = quorum_behind(record.body, find) if t < stated.not_after else None
+    if quorum is None or all(epoch.id != recognition.epoch for epoch in quorum.chain):
         return None
     return AcceptedVoucher(record, recognition, quorum)
 
@@ -58,8 +58,8 @@ def vouchers_among(
 ) -> dict[Key, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
     named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
-    found = (accepted(each, governance, records.get, t) for each in named)
-    return {key: each for each in found if each is not None for key in each.covered()}
+    vouchers = (accepted(record, governance, records.get, t) for record in named)
+    return {key: voucher for voucher in vouchers if voucher is not None for key in voucher.covered()}
 
 
 def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing) -> Key | None:
@@ -72,7 +72,7 @@ def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing)
 
 def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]) -> set[Key]:
     """The keys of the vouchers that the crossings of some classes need."""
-    return {key for group in groups for each in group.crossings if (key := key_of(intent, group, each))}
+    return {key for group in groups for source in group.crossings if (key := key_of(intent, group, source))}
 
 
 def classes_behind(intent: Intent, asset: str) -> list[ItemClass]:
@@ -92,15 +92,15 @@ def crossings_behind(
     """
     inputs = only(Actuation, map(find, sorted({i for group in groups for i in group.all_inputs()})))
     vouched = {
-        (each.body.intent, each.body.asset)
-        for each in inputs
-        if (it := each.header.governance) and it.vouched
+        (version.body.intent, version.body.asset)
+        for version in inputs
+        if (state := version.header.governance) and state.vouched
     }
     asked = [(intent, groups)]
     for made_by, asset in sorted(vouched):
-        asked += ((each, classes_behind(each.body, asset)) for each in only(Intent, [find(made_by)]))
-    for record, some in asked:
-        for group in some:
+        asked += ((maker, classes_behind(maker.body, asset)) for maker in only(Intent, [find(made_by)]))
+    for record, classes in asked:
+        for group in classes:
             yield from (
                 (group.asset, c.origin, key) for c in group.crossings if (key := key_of(record, group, c))
             )
@@ -126,21 +126,22 @@ def vouchings(
     if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
         return []
     relied, _ = relied_on(ask.body, intent, find)
-    held, found = (
+    held, by_voucher = (
         vouchers_among(relied, governance, permit.t),
         dict[tuple[str, bytes], tuple[set[bytes], AcceptedVoucher]](),
     )
     for asset, origin, key in crossings_behind(intent, groups, find):
         if key in held:
-            found.setdefault((asset, held[key].record.id), (set(), held[key]))[0].add(origin)
+            by_voucher.setdefault((asset, held[key].record.id), (set(), held[key]))[0].add(origin)
     return [
-        VouchedOrigins(which[0], tuple(sorted(found[which][0])), found[which][1]) for which in sorted(found)
+        VouchedOrigins(which[0], tuple(sorted(by_voucher[which][0])), by_voucher[which][1])
+        for which in sorted(by_voucher)
     ]
 
 
 def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:
     """The classes in a state that a recognition does not translate."""
-    names = {*state.data_classes, *(each.column_class for each in state.column_classes)}
+    names = {*state.data_classes, *(entry.column_class for entry in state.column_classes)}
     return sorted(names - recognition.classes.keys())
 
 
@@ -148,21 +149,21 @@ def translated(state: GovernanceState, recognition: Recognition, members: Collec
     """A recognised coalition's state in the names of this one. One owner stands for those that are not members here."""
     names = recognition.classes
     columns = (
-        msgspec.structs.replace(each, column_class=names.get(each.column_class, each.column_class))
-        for each in state.column_classes
+        msgspec.structs.replace(entry, column_class=names.get(entry.column_class, entry.column_class))
+        for entry in state.column_classes
     )
     owners = {stand_in(recognition.coalition, recognition.name), *(o for o in state.owners if o in members)}
     return msgspec.structs.replace(
         state,
         owners=tuple(sorted(owners)),
         data_classes=tuple(sorted({names.get(name, name) for name in state.data_classes})),
-        column_classes=tuple(each for each in columns if each.column_class != PLAIN),
+        column_classes=tuple(entry for entry in columns if entry.column_class != PLAIN),
     )
 
 
 def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
     """Whether a state demands all that another one does."""
-    every = {each.column_class for each in outer.column_classes if each.every}
+    everywhere = {wanted.column_class for wanted in outer.column_classes if wanted.every}
     keys = defaultdict[str, set[bytes]](set)
     for entry in outer.column_classes:
         keys[entry.column_class] |= entry.key_set()
@@ -173,8 +174,8 @@ def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
         and set(outer.data_classes).issuperset(inner.data_classes)
         and contains(outer.restrictions, inner.restrictions)
         and all(
-            each.column_class in every
-            or (not each.every and each.listing is None and each.key_set() <= keys[each.column_class])
-            for each in inner.column_classes
+            wanted.column_class in everywhere
+            or (not wanted.every and wanted.listing is None and wanted.key_set() <= keys[wanted.column_class])
+            for wanted in inner.column_classes
         )
     )

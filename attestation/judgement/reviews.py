@@ -53,15 +53,15 @@ class CountedStatements:
 
     def facts(self) -> CodeFacts:
         """The facts that rules read."""
-        persons = [each for each in self.reviews if each.by_person]
-        named = {author for each in self.reviews for author in authors_of(each.record.body)}
-        is_claimed = any(each.record.member == self.writer for each in self.authorships)
+        persons = [review for review in self.reviews if review.by_person]
+        named = {author for review in self.reviews for author in authors_of(review.record.body)}
+        is_claimed = any(claim.record.member == self.writer for claim in self.authorships)
         return CodeFacts(
-            by_agent=not (is_claimed and all(each.by_person for each in self.authorships)),
-            authors=tuple(sorted(named | {each.chain.subject for each in self.authorships})),
-            reviewers=tuple(sorted({each.chain.subject for each in persons})),
-            reviewer_members=tuple(sorted({each.record.member for each in persons})),
-            reviews=tuple(sorted({name for each in self.reviews for name in each.chain.classes})),
+            by_agent=not (is_claimed and all(claim.by_person for claim in self.authorships)),
+            authors=tuple(sorted(named | {claim.chain.subject for claim in self.authorships})),
+            reviewers=tuple(sorted({review.chain.subject for review in persons})),
+            reviewer_members=tuple(sorted({review.record.member for review in persons})),
+            reviews=tuple(sorted({name for review in self.reviews for name in review.chain.classes})),
         )
 
 
@@ -84,13 +84,13 @@ def is_statement(record: AnyRecord, t: int) -> bool:
 
 def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[SignedStatement]:
     """The statements among some records that are in force at t, in the order of their ids."""
-    found: list[SignedStatement] = []
+    signed: list[SignedStatement] = []
     for record in only(Observation, map(relied.get, sorted(relied))):
         if record.authority is not None and is_statement(record, t):
             chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
             if isinstance(chain, Chain):
-                found.append(SignedStatement(record, chain))
-    return found
+                signed.append(SignedStatement(record, chain))
+    return signed
 
 
 def counted(
@@ -99,21 +99,21 @@ def counted(
     """The statements that count for one class of an intent. The caller checks that evidence has its source."""
     names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
     about = [
-        each
-        for each in signed
-        if group.source in each.record.header.subject
-        and covers(each.record.body, group.asset)
-        and any(pattern_matches(pattern, name) for pattern in each.chain.own.assets for name in names)
+        statement
+        for statement in signed
+        if group.source in statement.record.header.subject
+        and covers(statement.record.body, group.asset)
+        and any(pattern_matches(pattern, name) for pattern in statement.chain.own.assets for name in names)
     ]
     reviews = (
-        each
-        for each in about
-        if not each.is_authorship
-        and review_problem(each.chain, about, requester) is None
-        and any(bound_problem(each.chain, "approve", name, realm, purpose) is None for name in names)
+        statement
+        for statement in about
+        if not statement.is_authorship
+        and review_problem(statement.chain, about, requester) is None
+        and any(bound_problem(statement.chain, "approve", name, realm, purpose) is None for name in names)
     )
     return CountedStatements(
-        intent.member, tuple(each for each in about if each.is_authorship), tuple(reviews)
+        intent.member, tuple(statement for statement in about if statement.is_authorship), tuple(reviews)
     )
 
 

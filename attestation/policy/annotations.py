@@ -97,13 +97,13 @@ class Annotations:
 
     def _wrong(self, name: str, code: str, message: str, hint: str = "") -> None:
         """Add a problem, at an annotation's value or name, or at the rule's effect if the annotation is absent."""
-        found = next((each for each in self.statement.annotations if each.name.text == name), None)
-        if found is None:
+        annotation = next((entry for entry in self.statement.annotations if entry.name.text == name), None)
+        if annotation is None:
             token = self.statement.effect
         elif code in ("annotation_unknown", "annotation_unwanted"):
-            token = found.name
+            token = annotation.name
         else:
-            token = found.value or found.name
+            token = annotation.value or annotation.name
         self.problems.append((token, code, message, hint))
 
     def _mode(self) -> Mode | None:
@@ -183,10 +183,10 @@ def parse_terms(text: str) -> Terms:
     """
     terms: list[tuple[str, dict[str, Parameter]]] = []
     for part in text.split(";"):
-        found = _TERM.fullmatch(part)
-        if found is None:
+        match = _TERM.fullmatch(part)
+        if match is None:
             raise DecodeError(f"`{part.strip()}` is not a term")
-        term = (found["code"], _parameters(found["parameters"]))
+        term = (match["code"], _parameters(match["parameters"]))
         if term in terms:
             raise DecodeError(f"`{part.strip()}` is listed twice")
         terms.append(term)
@@ -198,8 +198,8 @@ def parse_terms(text: str) -> Terms:
 def _parameters(text: str | None) -> dict[str, Parameter]:
     parameters: dict[str, Parameter] = {}
     for part in text.split(",") if text is not None else ():
-        found = _PARAMETER.fullmatch(part)
-        if found is None or len(found["value"]) > NAME_BYTES_MAX:
+        match = _PARAMETER.fullmatch(part)
+        if match is None or len(match["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))
             spelled = (
                 f"{name}={column_in_term(value)}"
@@ -208,9 +208,9 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
             )
             hint = f": write `{spelled}`" if _PARAMETER.fullmatch(spelled) else ""
             raise DecodeError(f"`{part.strip()}` is not a parameter{hint}")
-        if found["name"] in parameters:
-            raise DecodeError(f"the parameter `{found['name']}` is listed twice")
-        parameters[found["name"]] = _value(found["value"])
+        if match["name"] in parameters:
+            raise DecodeError(f"the parameter `{match['name']}` is listed twice")
+        parameters[match["name"]] = _value(match["value"])
     if len(parameters) > TERMS_MAX:
         raise DecodeError(f"more than {TERMS_MAX} parameters")
     return dict(sorted(parameters.items()))

@@ -68,8 +68,8 @@ def parse(text: str) -> dict[str, Any] | str:
 
 def nearest(word: str, names: Iterable[str]) -> str:
     """The name that a misspelt word probably means, as a question. Empty if no name is near."""
-    found = difflib.get_close_matches(word, list(names), n=1)
-    return f"{found[0]}?" if found else ""
+    matches = difflib.get_close_matches(word, list(names), n=1)
+    return f"{matches[0]}?" if matches else ""
 
 
 _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = (
@@ -111,15 +111,15 @@ _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = 
 def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
     """The reason why a rule could not be parsed. Cedar's messages have no place, so this function finds it."""
     for pattern, code, sentence, names in _SYNTAX:
-        found = pattern.search(message)
-        if found is not None:
-            word = found[1]
+        match = pattern.search(message)
+        if match is not None:
+            word = match[1]
             token = _last(statement, word) if code == "annotation_twice" else statement.find(word)
             return token or _longest_number(statement), code, sentence.format(word), nearest(word, names)
     if message.startswith("unexpected"):
         token = _first_unexpected(statement)
         return token, "syntax", f"`{token.text}` is not expected here", ""
-    return _quoted(statement, message) or statement.effect, "syntax", message, ""
+    return _first_quoted(statement, message) or statement.effect, "syntax", message, ""
 
 
 def _last(statement: RuleStatement, word: str) -> Token | None:
@@ -138,18 +138,18 @@ def _first_unexpected(statement: RuleStatement) -> Token:
     while low < high:
         middle = (low + high) // 2
         beginning = statement.text[: statement.tokens[middle - 1].end - start]
-        said = parse(beginning)
-        if isinstance(said, str) and said.startswith("unexpected token"):
+        parsed = parse(beginning)
+        if isinstance(parsed, str) and parsed.startswith("unexpected token"):
             high = middle
         else:
             low = middle + 1
     return statement.tokens[low - 1]
 
 
-def _quoted(statement: RuleStatement, message: str) -> Token | None:
+def _first_quoted(statement: RuleStatement, message: str) -> Token | None:
     """The first token that a message quotes."""
-    found = (statement.find(word) for word in re.findall(r"[`']([^`']+)[`']", message))
-    return next((token for token in found if token is not None), None)
+    tokens = (statement.find(word) for word in re.findall(r"[`']([^`']+)[`']", message))
+    return next((token for token in tokens if token is not None), None)
 
 
 _ATTRIBUTE = re.compile(r"attribute `([^`]+)` (?:in (context) for|on entity type `(\w+)`).* not found")
@@ -172,32 +172,32 @@ def type_problems(statement: RuleStatement, messages: list[str]) -> Iterator[Loc
 
 
 def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
-    if (found := _ATTRIBUTE.search(message)) is not None:
-        owner = found[2] or found[3]
-        sentence = f"{owner} has no attribute `{found[1]}`"
-        token = _attribute(statement, found[1]) or statement.effect
-        other = _owner_of(found[1])
-        hint = f"{other} has it" if other else nearest(found[1], ATTRIBUTES.get(owner, ()))
+    if (match := _ATTRIBUTE.search(message)) is not None:
+        owner = match[2] or match[3]
+        sentence = f"{owner} has no attribute `{match[1]}`"
+        token = _attribute(statement, match[1]) or statement.effect
+        other = _owner_of(match[1])
+        hint = f"{other} has it" if other else nearest(match[1], ATTRIBUTES.get(owner, ()))
         return token, "attribute_unknown", sentence, hint
-    if (found := _ACTION.search(message)) is not None:
+    if (match := _ACTION.search(message)) is not None:
         return (
-            statement.find(found[1]) or statement.effect,
+            statement.find(match[1]) or statement.effect,
             "action_unknown",
-            f"there is no action `{found[1]}`",
-            nearest(found[1], _ACTIONS),
+            f"there is no action `{match[1]}`",
+            nearest(match[1], _ACTIONS),
         )
-    if (found := _ENTITY_TYPE.search(message)) is not None:
-        sentence = f"there is no entity type `{found[1]}`"
+    if (match := _ENTITY_TYPE.search(message)) is not None:
+        sentence = f"there is no entity type `{match[1]}`"
         return (
-            statement.find(found[1]) or statement.effect,
+            statement.find(match[1]) or statement.effect,
             "entity_type_unknown",
             sentence,
-            nearest(found[1], ENTITY_TYPES),
+            nearest(match[1], ENTITY_TYPES),
         )
     if _APPLIES in message:
         return statement.effect, "scope_empty", "no action has this kind of principal and resource", ""
     sentence = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
-    return _condition(statement), "type_wrong", sentence, ""
+    return _first_condition(statement), "type_wrong", sentence, ""
 
 
 def _owner_of(attribute: str) -> str:
@@ -213,6 +213,6 @@ def _attribute(statement: RuleStatement, name: str) -> Token | None:
     return None
 
 
-def _condition(statement: RuleStatement) -> Token:
+def _first_condition(statement: RuleStatement) -> Token:
     """The token at which the conditions begin. Cedar gives no place for a type error, so this is the nearest."""
     return next((token for token in statement.tokens if token.text in ("when", "unless")), statement.effect)

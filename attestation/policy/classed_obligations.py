@@ -46,10 +46,10 @@ def with_columns(
         or any(map(has_class, undeclared))
     ):
         return [obligation]
-    names = [column_as_written(each.name) for each in declared if has_class(each)]
+    names = [column_as_written(column.name) for column in declared if has_class(column)]
     if not names and obligation.code in CONDITIONS:
         return [obligation]
-    return [Obligation(obligation.code, each) for each in for_columns(obligation.parameters, names)]
+    return [Obligation(obligation.code, named) for named in for_columns(obligation.parameters, names)]
 
 
 def with_copies(outcome: Outcome, notes: Sequence[ColumnNote]) -> Outcome:

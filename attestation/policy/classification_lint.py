@@ -57,19 +57,24 @@ def classification_doubts(
     known = None if namespaces is None else frozenset(namespaces)
     earlier, doubts = _Earlier(), list[Doubt]()
     for index, rule in enumerate(policy.assets):
-        doubt = _unwritten(index, rule.pattern, known) or _behind(index, earlier, rule, known)
+        doubt = _unmatched_doubt(index, rule.pattern, known) or _shadowed_doubt(index, earlier, rule, known)
         earlier.add(index, rule)
         if doubt is not None:
             doubts.append(doubt)
-        doubts += _columns(index, rule)
+        doubts += _column_doubts(index, rule)
     others = tuple(others)
-    return [*doubts, *_classes(policy, others), *_purposes(policy, others), *_releases(policy, others)]
+    return [
+        *doubts,
+        *_class_doubts(policy, others),
+        *_purpose_doubts(policy, others),
+        *_release_doubts(policy, others),
+    ]
 
 
 # Patterns
 
 
-def _unwritten(index: int, pattern: str, namespaces: frozenset[str] | None) -> Doubt | None:
+def _unmatched_doubt(index: int, pattern: str, namespaces: frozenset[str] | None) -> Doubt | None:
     """A pattern that matches no asset of any member."""
     domain, slash, path = pattern.partition("/")
     dotted = "." in domain
@@ -93,25 +98,25 @@ def _unwritten(index: int, pattern: str, namespaces: frozenset[str] | None) -> D
             hint = f"{near}/{path or '**'}"
         elif not dotted:
             hint = f"*/{pattern}"
-    said = f"did you mean {hint}?" if hint else f"members write in {_listed(sorted(namespaces or ()))}"
-    return Doubt(("assets", index, "pattern"), "pattern_unmatched", message, said)
+    advice = f"did you mean {hint}?" if hint else f"members write in {_listed(sorted(namespaces or ()))}"
+    return Doubt(("assets", index, "pattern"), "pattern_unmatched", message, advice)
 
 
-def _behind(
+def _shadowed_doubt(
     index: int, earlier: _Earlier, rule: AssetRule, namespaces: frozenset[str] | None
 ) -> Doubt | None:
     """A pattern behind others that match all its assets, if their entries have another content."""
     domain, _, path = rule.pattern.partition("/")
-    found = next((each for each in earlier.of(domain, "*") if _covers(_path(each), path)), None)
-    holding = [found] if found is not None else []
+    wider = next((entry for entry in earlier.of(domain, "*") if _covers(_path(entry), path)), None)
+    holding = [wider] if wider is not None else []
     if not holding and domain == "*":
         holding = _wider_for_each(earlier, sorted(namespaces or ()), path)
-    if all(_said(each) == _said(rule) for each in holding):
+    if all(_entry_content(entry) == _entry_content(rule) for entry in holding):
         return None
-    before = " and ".join(each.pattern for each in holding)
+    before = " and ".join(entry.pattern for entry in holding)
     stands = "stands" if len(holding) == 1 else "stand"
     # The entry would apply to the assets of a member that joins later.
-    applies = "never applies" if found is not None else "applies to no member's asset"
+    applies = "never applies" if wider is not None else "applies to no member's asset"
     message = f"{rule.pattern} {applies}: {before} {stands} before it, for the same assets"
     same = holding[0].pattern == rule.pattern
     hint = "keep one of the two entries" if same else f"put the entry of {rule.pattern} first"
@@ -126,11 +131,11 @@ def _wider_for_each(earlier: _Earlier, domains: Iterable[str], path: str) -> lis
     """
     holding: list[AssetRule] = []
     for domain in domains:
-        wider = (each for each in earlier.of(domain) if _path(each) != path and _covers(_path(each), path))
-        found = next(wider, None)
-        if found is None:
+        wider = (rule for rule in earlier.of(domain) if _path(rule) != path and _covers(_path(rule), path))
+        first = next(wider, None)
+        if first is None:
             return []
-        holding.append(found)
+        holding.append(first)
     return holding
 
 
@@ -145,8 +150,8 @@ class _Earlier:
 
     def of(self, *domains: str) -> Iterator[AssetRule]:
         """The entries of some domains, in the order of the policy."""
-        found = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
-        return (rule for _, rule in heapq.merge(*found, key=lambda pair: pair[0]))
+        lists = (self._by_domain.get(domain, []) for domain in dict.fromkeys(domains))
+        return (rule for _, rule in heapq.merge(*lists, key=lambda pair: pair[0]))
 
 
 def _path(rule: AssetRule) -> str:
@@ -162,15 +167,15 @@ def _covers(wider: str, path: str) -> bool:
     return wider == path
 
 
-def _said(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
+def _entry_content(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
     """The content of an entry: the data class, the column that partitions the rows, and the classes of the columns."""
-    return rule.data_class, rule.rows_by, {each.name: each.column_class for each in rule.classed()}
+    return rule.data_class, rule.rows_by, {column.name: column.column_class for column in rule.classed()}
 
 
 # Columns
 
 
-def _columns(index: int, rule: AssetRule) -> Iterator[Doubt]:
+def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
     """Columns that are classed twice, and names that were meant as patterns."""
     classes: dict[str, str] = {}
     for column in rule.columns:
@@ -188,21 +193,24 @@ def _columns(index: int, rule: AssetRule) -> Iterator[Doubt]:
             yield Doubt(("assets", index, "columns"), "column_wildcard", message, hint)
     if rule.rows_by and classes and rule.rows_by not in classes:
         message = f"no column {rule.rows_by} is listed for {rule.pattern}"
-        yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _meant(rule.rows_by, classes))
+        yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes))
 
 
-def _classes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _class_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
     """Classes that no rule names, and that are nearly one that a rule or another entry names."""
-    every = (policy, *others)
-    named = {name for each in every for name in names_in_rules(each.rules, "data class")}
-    given = [
-        above for each in every for rule in each.assets for above in classes_above([rule.data_class], {})
+    policies = (policy, *others)
+    named = {name for bundle in policies for name in names_in_rules(bundle.rules, "data class")}
+    used = [
+        above
+        for bundle in policies
+        for rule in bundle.assets
+        for above in classes_above([rule.data_class], {})
     ]
-    data = _misspelt(named, given)
-    given = [column.column_class for rule in policy.assets for column in rule.classed()]
-    columns = _misspelt(names_in_rules(policy.rules, "column class"), given)
+    data = _misspelt(named, used)
+    used = [column.column_class for rule in policy.assets for column in rule.classed()]
+    columns = _misspelt(names_in_rules(policy.rules, "column class"), used)
     for index, rule in enumerate(policy.assets):
-        wrong = next((each for each in classes_above([rule.data_class], {}) if each in data), "")
+        wrong = next((above for above in classes_above([rule.data_class], {}) if above in data), "")
         if wrong:
             meant = data[wrong] + rule.data_class[len(wrong) :]
             message = f"no rule names the class {rule.data_class} of {rule.pattern}"
@@ -219,23 +227,23 @@ def _classes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
             )
 
 
-def _misspelt(named: Collection[str], given: Iterable[str]) -> dict[str, str]:
+def _misspelt(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
     """The classes that rules do not name and that differ from another one by a letter, each with that other one.
 
     Args:
         named: the classes that rules name.
-        given: the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
+        used: the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
     """
-    found: dict[str, str] = {}
+    meant: dict[str, str] = {}
     known: dict[str, str] = {}
-    for name in dict.fromkeys([*sorted(named), *(name for name, _ in Counter(given).most_common())]):
+    for name in dict.fromkeys([*sorted(named), *(name for name, _ in Counter(used).most_common())]):
         if name not in named:
-            near = next((known[each] for each in _spellings(name, 4) if each in known), "")
+            near = next((known[variant] for variant in _spellings(name, 4) if variant in known), "")
             if near:
-                found[name] = near
+                meant[name] = near
         for spelling in _spellings(name, 3):
             known.setdefault(spelling, name)
-    return found
+    return meant
 
 
 def _spellings(name: str, least: int) -> Iterator[str]:
@@ -249,22 +257,22 @@ def _spellings(name: str, least: int) -> Iterator[str]:
         yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
 
 
-def _purposes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _purpose_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
     """Columns of purposes that no asset has. An asset without listed columns may have any."""
-    rules = [rule for each in (policy, *others) for rule in each.assets]
+    rules = [rule for bundle in (policy, *others) for rule in bundle.assets]
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     whole = bool(rules) and all(rule.columns for rule in rules)
     for index, purpose in enumerate(policy.purposes):
         for name in purpose.columns:
             if name not in known and (whole or _near(name, known)):
                 message = f"no asset lists a column {name}"
-                yield Doubt(("purposes", index, "columns"), "unknown_column", message, _meant(name, known))
+                yield Doubt(("purposes", index, "columns"), "unknown_column", message, _hint(name, known))
 
 
-def _releases(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _release_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
-    classes = sorted({rule.data_class for each in (policy, *others) for rule in each.assets})
-    for wanted in (each for each in policy.sealed if not any(class_within(name, each) for name in classes)):
+    classes = sorted({rule.data_class for bundle in (policy, *others) for rule in bundle.assets})
+    for wanted in (seal for seal in policy.sealed if not any(class_within(name, seal) for name in classes)):
         message = f"no asset has the data class {wanted}, so nothing is sealed by it"
         yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))
     for index, release in enumerate(policy.releases):
@@ -292,7 +300,7 @@ def _near(name: str, known: Iterable[str]) -> str:
     return next(iter(difflib.get_close_matches(name, list(known), n=1, cutoff=_NEAR)), "")
 
 
-def _meant(name: str, known: Collection[str]) -> str:
+def _hint(name: str, known: Collection[str]) -> str:
     near = _near(name, known)
     return f"did you mean {near}?" if near else f"there are {_listed(list(known))}"
 

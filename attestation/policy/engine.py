@@ -287,19 +287,19 @@ class PolicyRequest:
 
 def classes_above(names: Iterable[str], parents: Mapping[str, str]) -> list[str]:
     """The classes and all that they lie within, sorted: by path (`a/b` lies within `a`), and as given."""
-    found: set[str] = set()
+    classes: set[str] = set()
     wanted = [name for name in names if name]
     while wanted:
         name = wanted.pop()
-        if name in found:
+        if name in classes:
             continue
-        found.add(name)
+        classes.add(name)
         above, slash, _ = name.rpartition("/")
         if slash:
             wanted.append(above)
         if name in parents:
             wanted.append(parents[name])
-    return sorted(found)
+    return sorted(classes)
 
 
 def evaluate(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFault:
@@ -534,9 +534,9 @@ class _Evaluation:
     def _conclude(self, findings: _Findings) -> Outcome:
         causes = findings.causes
         if findings.uncovered:
-            causes.append(Cause(code="no_authority", parameters=self._named(findings.uncovered, "")))
+            causes.append(Cause(code="no_authority", parameters=self._parameters(findings.uncovered, "")))
         for rule, indices in findings.rules.values():
-            parameters = self._named(indices, rule.id)
+            parameters = self._parameters(indices, rule.id)
             causes.append(Cause(code=rule.effects.reason, rule=rule.id, parameters=parameters))
         extent = self._full
         if findings.excluded:
@@ -557,7 +557,7 @@ class _Evaluation:
         )
         return normal(outcome, self._full)
 
-    def _named(self, indices: set[int], rule: str) -> dict[str, Parameter]:
+    def _parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
         """The columns that a cause is about, and the classes that followed them and made the rule apply."""
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
         names = _fitting(declared, CAUSE_COLUMNS_CHARS_MAX)
@@ -568,13 +568,13 @@ class _Evaluation:
             if rule in self._hit[label[0], column.named]
             and not (column.name and rule in self._hit[column.column_class, column.named])
         ]
-        found: dict[str, Parameter] = {
+        parameters: dict[str, Parameter] = {
             "columns": ",".join(names),
             "columns_more": len(declared) - len(names),
             "column_classes": ",".join(_fitting(sorted({name for name, _ in labels}), NAME_BYTES_MAX)),
             "classed_in": ",".join(_fitting(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)),
         }
-        return {name: value for name, value in found.items() if value}
+        return {name: value for name, value in parameters.items() if value}
 
     def _satisfied(
         self, part: Slice, action: Action, resources: tuple[str, ...]

@@ -119,7 +119,7 @@ class Positions:
     """Converts offsets in a text to line and column."""
 
     def __init__(self, text: str) -> None:
-        self._starts = [0, *(found.end() for found in re.finditer("\n", text))]
+        self._starts = [0, *(match.end() for match in re.finditer("\n", text))]
 
     def problem(self, offset: int, code: str, message: str, hint: str = "") -> LintProblem:
         line = bisect.bisect_right(self._starts, offset)
@@ -183,7 +183,7 @@ def read_statements(text: str) -> RuleStatements:
     if bad is not None:
         what = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
         return _stopped(positions, bad.start(), "character_forbidden", what)
-    return _cut(text, positions)
+    return _split_into_rules(text, positions)
 
 
 def _stopped(positions: Positions, offset: int, code: str, message: str) -> RuleStatements:
@@ -224,20 +224,20 @@ class _Counts:
         return None
 
 
-def _cut(text: str, positions: Positions) -> RuleStatements:
+def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
     statements: list[RuleStatement] = []
     rule = _Counts()
     offset = 0
     while offset < len(text):
-        found = _TOKEN.match(text, offset)
-        if found is None:
+        match = _TOKEN.match(text, offset)
+        if match is None:
             quote = text[offset] == '"'
             what = "this string does not end on its line" if quote else f"`{text[offset]}` means nothing here"
             return _stopped(positions, offset, "string_open" if quote else "character_unexpected", what)
-        offset = found.end()
-        if found.lastgroup == "space":
+        offset = match.end()
+        if match.lastgroup == "space":
             continue
-        token = Token(found.group(), found.start())
+        token = Token(match.group(), match.start())
         broken = rule.take(token)
         if broken is not None:
             return _stopped(positions, token.offset, *broken)

@@ -79,7 +79,7 @@ def names_in_rules(text: str, kind: Kind) -> frozenset[str]:
         EngineError: `policy_stack_missing`.
     """
     examined, known = examine(text), _Assumptions(PolicyNames())
-    words = (word for each in examined.written for word in _Doubts(each, examined.positions, known).words())
+    words = (word for rule in examined.written for word in _Doubts(rule, examined.positions, known).words())
     return frozenset(word.text for word in words if kind in word.kinds)
 
 
@@ -96,7 +96,9 @@ class _Assumptions:
 
 
 def _unpermitted(written: Iterable[ParsedRule]) -> Iterator[LintProblem]:
-    permitted = {action for each in written if each.rule.effect == "permit" for action in each.rule.actions}
+    permitted = {
+        action for entry in written if entry.rule.effect == "permit" for action in entry.rule.actions
+    }
     for action in ACTIONS:
         if action not in permitted:
             what = {
@@ -120,9 +122,11 @@ def _columns_optional(
     - None of the assets that it applies to has classed columns.
     """
     rules = tuple(written)
-    spoken = any("materialize" in each.rule.actions and "columns" in each.rule.facts for each in rules)
+    is_checked = any(
+        "materialize" in parsed.rule.actions and "columns" in parsed.rule.facts for parsed in rules
+    )
     assets = known.names.assets
-    if assets is None or spoken:
+    if assets is None or is_checked:
         return
     premises = known.published["include"]
     for rule in rules:
@@ -158,11 +162,11 @@ def _nothing_left(
     """
     premises, named = known.published["include"], known.names.named_columns
     rules = [
-        each
-        for each in written
-        if each.rule.effects.mode is Mode.RESTRICT
-        and each.rule.actions == ("include",)
-        and not each.rule.unconditional
+        parsed
+        for parsed in written
+        if parsed.rule.effects.mode is Mode.RESTRICT
+        and parsed.rule.actions == ("include",)
+        and not parsed.rule.unconditional
     ]
     for asset, state in zip(known.names.assets or (), premises.states[1:], strict=False):
         withholding: set[int] = set()
@@ -172,8 +176,8 @@ def _nothing_left(
                 "column_class": TextDomain("column class", only=frozenset({column_class})),
                 "named": BoolDomain(frozenset({False, is_named})),
             }
-            found = (i for i, rule in enumerate(rules) if certain_from(column, premises, rule.policy))
-            withholding.add(next(found, -1))
+            certain = (i for i, rule in enumerate(rules) if certain_from(column, premises, rule.policy))
+            withholding.add(next(certain, -1))
         if withholding and -1 not in withholding:
             who = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
             what = f"`{asset.pattern}`: {who} every column that the policy lists, so nothing is left"
@@ -185,7 +189,9 @@ def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
     """Whether a rule takes columns away, or gives only some of them."""
     if written.rule.effect == "forbid":
         return True
-    permits = [each.rule for each in rules if each.rule.effect == "permit" and "include" in each.rule.actions]
+    permits = [
+        other.rule for other in rules if other.rule.effect == "permit" and "include" in other.rule.actions
+    ]
     return bool(written.rule.attributes & {"column_class", "named"}) and not any(
         rule.unconditional for rule in permits
     )
@@ -221,13 +227,13 @@ class _Doubts:
         self._problems: list[LintProblem] = []
 
     def found(self) -> list[LintProblem]:
-        self._annotations()
-        self._refusal()
+        self._check_annotations()
+        self._check_refusal()
         self._scope()
         for condition in self._written.policy["conditions"]:
             for atom in _atoms(condition["body"]):
                 if not self._words(atom):
-                    self._constant(atom)
+                    self._check_constant(atom)
         self._satisfied()
         return self._problems
 
@@ -244,16 +250,16 @@ class _Doubts:
 
         if not ever(self._known.language):
             self._warn(effect, "never_satisfied", "no request satisfies this rule")
-        elif all(each.code != "name_unpublished" for each in self._problems) and not ever(
+        elif all(problem.code != "name_unpublished" for problem in self._problems) and not ever(
             self._known.published
         ):
             self._warn(effect, "never_satisfied", "with this classification, no request satisfies this rule")
 
     # Names
 
-    def _annotations(self) -> None:
+    def _check_annotations(self) -> None:
         statement, effects = self._written.statement, self._written.rule.effects
-        values = {each.name.text: each.value or each.name for each in statement.annotations}
+        values = {entry.name.text: entry.value or entry.name for entry in statement.annotations}
         for obligation in effects.obliges:
             known = (*OBLIGATIONS, *VALUE_OBLIGATIONS)
             if obligation.code not in known:
@@ -271,16 +277,16 @@ class _Doubts:
             if need.code == "approval" and (name or self._names.authority_classes is not None):
                 self._name(_Word(name, values["needs"], "class", ("authority class",)))
             if need.code == CODE_REVIEW:
-                self._review(need, values["needs"])
+                self._check_review(need, values["needs"])
             fact = LIFTED_BY.get(need.code, "")
             if fact and fact not in self._written.rule.facts:
                 what = f"the rule defers for ever: it does not read `context.{fact}`, so this need changes nothing"
                 hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
                 self._warn(values["needs"], "need_without_effect", what, hint)
             elif fact == "approvals":
-                self._other_approvals(name, values["needs"])
+                self._check_approval_class(name, values["needs"])
 
-    def _review(self, need: Need, needs: Token) -> None:
+    def _check_review(self, need: Need, needs: Token) -> None:
         """Warn if the need of a review names something unknown, or if no review can lift the rule."""
         kinds: Mapping[str, Kind] = {"class": "authority class", "member": "organization"}
         for name, value in need.parameters.items():
@@ -294,20 +300,20 @@ class _Doubts:
             hint = "unless { context.code_reviewer_members.contains(principal.member) }"
             self._warn(needs, "need_without_effect", what, hint)
 
-    def _other_approvals(self, name: str, needs: Token) -> None:
+    def _check_approval_class(self, name: str, needs: Token) -> None:
         """Warn if a rule waits for an approval of one class, and its conditions read only those of other classes."""
         bodies = [condition["body"] for condition in self._written.policy["conditions"]]
         words = [word for body in bodies for atom in _atoms(body) for word in self._words_of(atom)]
         read = {word.text for word in words if word.where == "approvals"}
-        given = set(classes_above([name], self._names.authority_within))
-        if self._names.authority_classes is None or not read or read & given:
+        approved = set(classes_above([name], self._names.authority_within))
+        if self._names.authority_classes is None or not read or read & approved:
             return
         if any("isEmpty" in part for body in bodies for part in parts(body)):
             return
         what = f"this approval changes nothing: the rule reads approvals of {', '.join(sorted(read))}, not of {name}"
         self._warn(needs, "need_without_effect", what, f"approval(class={min(read)})")
 
-    def _refusal(self) -> None:
+    def _check_refusal(self) -> None:
         """Warn of a rule that refuses every request, or every output with declared columns."""
         rule, effect = self._written.rule, self._written.statement.effect
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is Mode.DEFER:
@@ -330,16 +336,16 @@ class _Doubts:
 
     def _scope_words(self) -> Iterator[_Word]:
         for variable in ("principal", "resource"):
-            said = self._written.policy[variable]
-            entities: tuple[Any, ...] = (said.get("entity"), said.get("in", {}).get("entity"))
+            scope = self._written.policy[variable]
+            entities: tuple[Any, ...] = (scope.get("entity"), scope.get("in", {}).get("entity"))
             for entity in entities:
                 if entity is not None:
                     yield _entity_word(entity, self._places.of_scope(entity["id"]))
 
     def _words(self, atom: Expression) -> bool:
         """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
-        found = [self._name(word) for word in self._words_of(atom)]
-        return any([*found, *(self._like(part) for part in parts(atom) if "like" in part)])
+        constants = [self._name(word) for word in self._words_of(atom)]
+        return any([*constants, *(self._check_like(part) for part in parts(atom) if "like" in part)])
 
     def _words_of(self, atom: Expression) -> Iterator[_Word]:
         for part in parts(atom):
@@ -371,7 +377,7 @@ class _Doubts:
         self._warn(word.token, "name_unpublished", f"nothing has the name `{text}`", hint)
         return False
 
-    def _like(self, part: Expression) -> bool:
+    def _check_like(self, part: Expression) -> bool:
         name, pattern = attribute(part["like"]["left"]), like_pattern(part)
         token, text = self._places.of(part), "".join("*" if c is None else c for c in pattern)
         if None not in pattern:
@@ -390,11 +396,11 @@ class _Doubts:
 
     # Conditions that have the same value for every request
 
-    def _constant(self, atom: Expression) -> None:
+    def _check_constant(self, atom: Expression) -> None:
         values = {constant(self._known.language[action], atom) for action in self._written.rule.actions}
         if len(values) == 1 and None not in values:
-            said, limits = f"{_said(atom)} {'always' if values.pop() else 'never'} holds", self._limits(atom)
-            self._warn(self._places.of(atom), "comparison_constant", f"{said}: {limits}" if limits else said)
+            what, limits = f"{_quote(atom)} {'always' if values.pop() else 'never'} holds", self._limits(atom)
+            self._warn(self._places.of(atom), "comparison_constant", f"{what}: {limits}" if limits else what)
 
     def _limits(self, atom: Expression) -> str:
         """Why an atom is constant, by the attributes in it."""
@@ -466,7 +472,7 @@ def _literals(expression: Expression) -> Iterator[Expression]:
     return (part for part in _spread(expression) if isinstance(part.get("Value"), str))
 
 
-def _said(atom: Expression) -> str:
+def _quote(atom: Expression) -> str:
     """The text of an atom for a message: an attribute, or a comparison of attributes and literals. Else `this`."""
     ((operator, below),) = atom.items()
     if operator == ".":

@@ -48,12 +48,12 @@ def value_doubts(
 ) -> Iterator[LintProblem]:
     """The problems of the obligations about values. Each rule gets one problem of a kind."""
     # A rule that applies to no entry is looked at, too.
-    found = [*obliged(written, names), *obliged(written, PolicyNames())]
-    said: set[tuple[str, str]] = set()
-    for duty in (each for each in found if each.obligation.code in VALUE_OBLIGATIONS):
+    duties = [*obliged(written, names), *obliged(written, PolicyNames())]
+    reported: set[tuple[str, str]] = set()
+    for duty in (duty for duty in duties if duty.obligation.code in VALUE_OBLIGATIONS):
         for code, message, hint in _doubts_of(duty, names):
-            if (duty.written.rule.id, code) not in said:
-                said.add((duty.written.rule.id, code))
+            if (duty.written.rule.id, code) not in reported:
+                reported.add((duty.written.rule.id, code))
                 annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
                 problem = positions.problem(annotations["obliges"].offset, code, message, hint)
                 yield problem if code in _ERRORS else replace(problem, severity="warning")
@@ -71,14 +71,14 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[_Doubt]:
         and "class" in parameters
         and parameters["class"] not in names.column_classes
     ):
-        said = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
-        yield "obligation_malformed", said, nearest(str(parameters["class"]), sorted(names.column_classes))
+        text = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
+        yield "obligation_malformed", text, nearest(str(parameters["class"]), sorted(names.column_classes))
         return
     entry = duty.entry[1] if duty.entry is not None else None
     classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
     columns = columns_named(duty.obligation, entry)
     for name in columns if code == PSEUDONYM else ():
-        yield from _guessed(name, classes.get(name.casefold(), ""))
+        yield from _guessable_doubts(name, classes.get(name.casefold(), ""))
     if entry is None:
         return
     lacking = [name for name in columns if name.casefold() not in classes]
@@ -97,9 +97,9 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[_Doubt]:
 def _entry_of(path: str, names: PolicyNames) -> AssetRule | None:
     """The entry for an asset of the writer, whoever that is."""
     fits = (
-        each
-        for each in names.assets or ()
-        if pattern_matches(f"*/{each.pattern.partition('/')[2]}", f"a/{path}")
+        entry
+        for entry in names.assets or ()
+        if pattern_matches(f"*/{entry.pattern.partition('/')[2]}", f"a/{path}")
     )
     return next(fits, None)
 
@@ -111,12 +111,12 @@ def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
     return columns_of(parameters) or classed
 
 
-def _guessed(name: str, column_class: str) -> Iterator[_Doubt]:
+def _guessable_doubts(name: str, column_class: str) -> Iterator[_Doubt]:
     words = words_of(name)
     fitting = (how for pattern, how in _GUESSED.items() if any(re.fullmatch(pattern, word) for word in words))
     how = next(fitting, None) if words and words[-1] not in _NAMING_ONE else None
     if how is not None or column_class == "quasi_identifier":
         column = next(for_columns({}, [name])).get("columns", "COLUMN")
         better = f"coarser(columns={column}, {how})" if how else f"fixed(columns={column})"
-        said = f"`{name}` has few possible values, so a reader can guess them from their pseudonyms: use {better}"
-        yield "pseudonym_guessable", said, better
+        text = f"`{name}` has few possible values, so a reader can guess them from their pseudonyms: use {better}"
+        yield "pseudonym_guessable", text, better

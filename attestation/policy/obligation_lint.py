@@ -77,7 +77,7 @@ _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGN
 
 def words_of(column: str) -> list[str]:
     """The words in the name of a column, in lower case and without accents."""
-    plain = "".join(each for each in normalize("NFKD", column) if not combining(each))
+    plain = "".join(letter for letter in normalize("NFKD", column) if not combining(letter))
     return [word.lower() for word in _WORDS.findall(plain)]
 
 
@@ -109,7 +109,7 @@ def classed_as_count(column: ColumnClass) -> bool:
 
 def compared_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
     """The columns whose numbers `min_count` compares, as records of the classification name them."""
-    return frozenset(_column(each) for each in obligations if each.code == MIN_COUNT)
+    return frozenset(_column(obligation) for obligation in obligations if obligation.code == MIN_COUNT)
 
 
 def _column(obligation: Obligation, parameter: str = "column") -> str:
@@ -137,11 +137,11 @@ def count_doubt(
     least = obligation.parameters.get("rows" if obligation.code == MIN_GROUP_ROWS else "least")
     if column is None or obligation.code not in OBLIGATIONS or "distinct" in obligation.parameters:
         return None
-    said = f"the column {column_as_written(column)} looks like a count"
+    text = f"the column {column_as_written(column)} looks like a count"
     hint = f"min_count(column={column_in_term(column)}, least={least})"
     if obligation.code == MIN_COUNT:
-        return "count_not_compared", f"{said}, too, and no rule compares it: {hint}", hint
-    message = f"{said}, and min_group_rows counts the rows of the table instead: {hint} compares the number in each row"
+        return "count_not_compared", f"{text}, too, and no rule compares it: {hint}", hint
+    message = f"{text}, and min_group_rows counts the rows of the table instead: {hint} compares the number in each row"
     return "rows_counted", message, hint
 
 
@@ -158,19 +158,19 @@ def person_doubt(
     counted = (set(_grouping(other)) for other in together if "distinct" in other.parameters)
     if obligation.code != MIN_GROUP_ROWS or not group or group in counted:
         return None
-    found = [
-        *(name for name, given in columns.items() if given == _PERSON_CLASSES[0]),
-        *(name for each in together if each.code in LISTS for name in columns_of(each.parameters)),
+    names = [
+        *(name for name, kind in columns.items() if kind == _PERSON_CLASSES[0]),
+        *(name for other in together if other.code in LISTS for name in columns_of(other.parameters)),
         *(name for name in columns if _PERSON_ID.fullmatch(" ".join(words_of(column_as_written(name))))),
-        *(name for wanted in _PERSON_CLASSES for name, given in columns.items() if given == wanted),
+        *(name for wanted in _PERSON_CLASSES for name, kind in columns.items() if kind == wanted),
     ]
-    for name in (name for name in map(column_as_written, found) if column_spelled(name) not in group):
+    for name in (name for name in map(column_as_written, names) if column_spelled(name) not in group):
         several = obligation.parameters.get("columns")
         naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
         parameters = f"{naming}, rows={obligation.parameters['rows']}"
         hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
-        said = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
-        return "persons_not_counted", f"{said}: {hint} counts persons", hint
+        text = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
+        return "persons_not_counted", f"{text}: {hint} counts persons", hint
     return None
 
 
@@ -220,15 +220,15 @@ def obligation_doubts(
 
     Each rule gets one warning of a kind, which names the first entry.
     """
-    found = [each for each in obliged(written, names) if each.entry is not None]
+    duties = [duty for duty in obliged(written, names) if duty.entry is not None]
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
-    for duty in found:
+    for duty in duties:
         by_entry[duty.entry[0] if duty.entry else -1].append(duty.obligation)
-    said: set[tuple[str, str]] = set()
-    for duty in found:
+    reported: set[tuple[str, str]] = set()
+    for duty in duties:
         for code, message, hint in _doubts_of(duty, by_entry):
-            if (duty.written.rule.id, code) not in said:
-                said.add((duty.written.rule.id, code))
+            if (duty.written.rule.id, code) not in reported:
+                reported.add((duty.written.rule.id, code))
                 annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
                 problem = positions.problem(annotations["obliges"].offset, code, message, hint)
                 yield replace(problem, severity="warning")

@@ -40,12 +40,12 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
     each_version: set[str] = set()
     for policy in policies:
         for data_class in (state.data_classes or ("",)) if policy.releases else ():
-            found = next((r for r in policy.releases if _fits(r, data_class, member)), None)
-            if found is None:
+            release = next((r for r in policy.releases if _fits(r, data_class, member)), None)
+            if release is None:
                 withheld.add(data_class)
             else:
-                approvals.update(found.approvals)
-                each_version.update(found.approvals if found.each_version else ())
+                approvals.update(release.approvals)
+                each_version.update(release.approvals if release.each_version else ())
     return Releasable(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
 
 
@@ -53,8 +53,8 @@ def checks_versions(policies: Sequence[Policy], state: GovernanceState | None, m
     """Whether a member gets copies of some data, but only of versions that were approved one by one."""
     if state is None or not any(release.each_version for policy in policies for release in policy.releases):
         return False
-    found = releasable(policies, state, member)
-    return bool(found.each_version) and not found.withheld
+    terms = releasable(policies, state, member)
+    return bool(terms.each_version) and not terms.withheld
 
 
 def class_within(inner: str, outer: str) -> bool:

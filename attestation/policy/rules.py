@@ -154,10 +154,10 @@ def rule_beyond(text: str, edition: Edition) -> str:
         if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews", "input_vouched"}:
             return f"the rule {rule.id} reads context.{min(new)}"
         if any(
-            each.code == "min_group_rows" and "distinct" in each.parameters for each in rule.effects.obliges
+            term.code == "min_group_rows" and "distinct" in term.parameters for term in rule.effects.obliges
         ):
             return f"the rule {rule.id} uses `distinct`"
-        if any(PERIOD in each.parameters for each in rule.effects.obliges if each.code in LISTS):
+        if any(PERIOD in term.parameters for term in rule.effects.obliges if term.code in LISTS):
             return f"the rule {rule.id} uses `{PERIOD}`"
     return ""
 
@@ -207,15 +207,15 @@ def _engine_problem(error: EngineError) -> LintProblem:
 
 
 def _slice(rules: tuple[Rule, ...], action: Action) -> Slice:
-    own = tuple(rule for rule in rules if action in rule.actions)
+    applying = tuple(rule for rule in rules if action in rule.actions)
     policies: cedarpy.PolicySet | None = None
-    if not all(rule.effect == "permit" and rule.unconditional for rule in own):
-        text = "\n".join(rule.policy for rule in own)
+    if not all(rule.effect == "permit" and rule.unconditional for rule in applying):
+        text = "\n".join(rule.policy for rule in applying)
         policies = engine_call(lambda: cedarpy.PolicySet.from_str(text))
-        if len(policies) != len(own):
-            raise EngineError("policy_engine_failed", f"{len(policies)} policies of {len(own)} rules")
-    facts = frozenset[str]().union(*(rule.facts for rule in own))
-    return Slice(rules=own, policies=policies, facts=facts)
+        if len(policies) != len(applying):
+            raise EngineError("policy_engine_failed", f"{len(policies)} policies of {len(applying)} rules")
+    facts = frozenset[str]().union(*(rule.facts for rule in applying))
+    return Slice(rules=applying, policies=policies, facts=facts)
 
 
 def schema_text() -> str:
@@ -237,8 +237,8 @@ def examine(text: str) -> ParsedRules:
     read = read_statements(text)
     if not read.statements:
         return ParsedRules((), read.problems, read.positions)
-    written, found = on_deep_stack(lambda: _examine(read.statements, read.positions))
-    problems = tuple(sorted({*read.problems, *found})[:PROBLEMS_MAX])
+    written, in_rules = on_deep_stack(lambda: _examine(read.statements, read.positions))
+    problems = tuple(sorted({*read.problems, *in_rules})[:PROBLEMS_MAX])
     return ParsedRules(written, problems, read.positions)
 
 
@@ -294,9 +294,9 @@ class _Examination:
         for code, word in reading.unsupported:
             token = statement.find(word) or statement.effect
             self.problems.append((token, code, _UNSUPPORTED[code].format(word), ""))
-        given = {name: value or "" for name, value in policy.get("annotations", {}).items()}
+        values = {name: value or "" for name, value in policy.get("annotations", {}).items()}
         actions = _actions(policy["action"])
-        annotations = Annotations(statement, given, actions)
+        annotations = Annotations(statement, values, actions)
         rule = Rule(
             id=annotations.id(ids),
             effect=policy["effect"],

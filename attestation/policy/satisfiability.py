@@ -79,7 +79,7 @@ class Premises:
 
     def _classed(self, rules: tuple[AssetRule, ...], index: int) -> State:
         """The state for the assets that one rule matches and no earlier rule does."""
-        rule, earlier = rules[index], tuple(each.pattern for each in rules[:index])
+        rule, earlier = rules[index], tuple(entry.pattern for entry in rules[:index])
         classes = with_above((rule.data_class,))
         column_classes = self._followed | {column.column_class for column in rule.columns}
         return {
@@ -172,10 +172,10 @@ def certain_from(state: State, premises: Premises, policy: Mapping[str, Any]) ->
 def _scopes(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
     """The entities that the scope of a rule names: variable, operator and entity."""
     for variable in ("principal", "resource"):
-        said = policy[variable]
-        inner = said.get("in", said if said["op"] in ("==", "in") else {})
+        scope = policy[variable]
+        inner = scope.get("in", scope if scope["op"] in ("==", "in") else {})
         if (entity := inner.get("entity")) is not None:
-            yield variable, "==" if said["op"] == "==" else "in", entity
+            yield variable, "==" if scope["op"] == "==" else "in", entity
 
 
 class _Walk:
@@ -266,8 +266,8 @@ class _Walk:
             "principal": "Subject",
             "resource": "Asset" if self._premises.action == "materialize" else "Column",
         }
-        found = types.get(below["left"].get("Var", ""), below["entity_type"])
-        if found != below["entity_type"]:
+        entity_type = types.get(below["left"].get("Var", ""), below["entity_type"])
+        if entity_type != below["entity_type"]:
             return None if wanted else state
         inner = _entities_of(below["in"]) if "in" in below else None
         if inner is not None:
@@ -526,5 +526,5 @@ def _texts_of(expression: Expression) -> list[str] | None:
 def _entities_of(expression: Expression) -> list[dict[str, str]] | None:
     """The entities in a literal entity or a set of literal entities. None for other expressions."""
     members: list[Expression] = expression.get("Set", [expression])
-    found = [m["Value"]["__entity"] for m in members if isinstance(m.get("Value"), dict)]
-    return found if len(found) == len(members) else None
+    entities = [m["Value"]["__entity"] for m in members if isinstance(m.get("Value"), dict)]
+    return entities if len(entities) == len(members) else None

@@ -37,7 +37,7 @@ def parts(expression: Expression) -> Iterator[Expression]:
             yield part
             continue
         waiting.append((part, True))
-        waiting.extend((each, False) for each in reversed(below))
+        waiting.extend((operand, False) for operand in reversed(below))
 
 
 class ExpressionTokens:
@@ -69,9 +69,9 @@ class ExpressionTokens:
         """The token of an expression. Else that of its first number or text, of its first attribute, or of the rule."""
         if id(expression) in self._by_part:
             return self._by_part[id(expression)]
-        found = [part for part in parts(expression) if id(part) in self._by_part]
-        literal = next((part for part in found if "." not in part), None)
-        chosen = literal or next(iter(found), None)
+        placed = [part for part in parts(expression) if id(part) in self._by_part]
+        literal = next((part for part in placed if "." not in part), None)
+        chosen = literal or next(iter(placed), None)
         return self.effect if chosen is None else self._by_part[id(chosen)]
 
     def of_scope(self, name: str) -> Token:
@@ -102,11 +102,11 @@ def _is_leaf(before: str, token: str, after: str) -> bool:
 
 def chain(operator: str, expression: Expression) -> list[Expression]:
     """The operands of a chain such as `a && b && c`, which is nested as deep as it is long."""
-    found: list[Expression] = []
+    terms: list[Expression] = []
     while operator in expression:
-        found.append(expression[operator]["right"])
+        terms.append(expression[operator]["right"])
         expression = expression[operator]["left"]
-    return [expression, *reversed(found)]
+    return [expression, *reversed(terms)]
 
 
 def attribute(expression: Expression) -> str:

@@ -239,14 +239,14 @@ class PolicyNames:
             others: the other policies of that epoch. Assets that they class may be inputs of assets that this policy
                 judges.
         """
-        every = (policy, *others)
-        rules = [rule for each in every for rule in each.assets]
+        policies = (policy, *others)
+        rules = [rule for bundle in policies for rule in bundle.assets]
         return cls(
             authority_classes=None if taxonomy is None else frozenset(c.name for c in taxonomy.classes),
             authority_within={c.name: c.within for c in taxonomy.classes if c.within} if taxonomy else {},
             data_classes=frozenset(rule.data_class for rule in rules),
             column_classes=frozenset(c.column_class for rule in policy.assets for c in rule.classed()),
-            purposes=frozenset(purpose.name for each in every for purpose in each.purposes),
+            purposes=frozenset(purpose.name for bundle in policies for purpose in bundle.purposes),
             named_columns=frozenset(name for purpose in policy.purposes for name in purpose.columns),
             assets=policy.assets,
             patterns=frozenset(rule.pattern for rule in rules),
@@ -303,8 +303,8 @@ class PolicyNames:
         if near or fits("asset", text):
             return near
         by_path = {candidate.partition("/")[2]: candidate for candidate in reversed(candidates)}
-        found = nearest(text.rpartition("/")[2], by_path)
-        return f"{by_path[found[:-1]]}?" if found else ""
+        path = nearest(text.rpartition("/")[2], by_path)
+        return f"{by_path[path[:-1]]}?" if path else ""
 
     def _assets_beside(self, text: str) -> Iterator[str]:
         """The ids and patterns of assets that may have been meant by a text."""
