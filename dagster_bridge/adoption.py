@@ -88,15 +88,15 @@ class _Version:
         )
 
 
-def _content_of(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion | InLake:
+def _managed_content(manager: dg.IOManager, context: dg.InputContext) -> MeasuredVersion | InLake:
     """The content of an input, instead of its value."""
     if (lake := InLake.of(manager, context)) is not None:
         return lake
     if isinstance(manager, BindsContent):
         return manager.kept(context)
-    found, value = kept_by(manager, context)
+    content, value = kept_by(manager, context)
     # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
-    return shaped(found, manager.load_input(context) if value is UNREAD else value, None)
+    return shaped(content, manager.load_input(context) if value is UNREAD else value, None)
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
@@ -119,7 +119,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     versions: list[_Version] = []
     data: Mapping[str, DataPlace] = options.data if options is not None else {}
     governed = read_governed_assets(Path(wish.home))
-    for candidate in _found(definitions, wish.select, data, governed, client, say):
+    for candidate in _candidates(definitions, wish.select, data, governed, client, say):
         if not isinstance(candidate, _Version):
             report["left_out"].append(candidate)
         elif _is_known(client, candidate):
@@ -151,12 +151,12 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         say(f"waiting {left_s:.0f} s at most for {needs}")
 
     outcomes: set[StepOutcome] = set()
-    for purpose, some in _by_purpose(versions, wish, options).items():
-        asked = replace(form, outputs=[each.output() for each in some], purpose=purpose)
-        say(f"asking for a decision; versions: {len(some)}" + (f"; purpose: {purpose}" if purpose else ""))
-        answer = decided(client, asked, wish.wait_s, tell)
+    for purpose, group in _by_purpose(versions, wish, options).items():
+        request = replace(form, outputs=[version.output() for version in group], purpose=purpose)
+        say(f"asking for a decision; versions: {len(group)}" + (f"; purpose: {purpose}" if purpose else ""))
+        answer = decided(client, request, wish.wait_s, tell)
         try:
-            _record(Course(client, asked, answer), some, report)
+            _record(Course(client, request, answer), group, report)
         except StepError as exc:
             # The command has an exit status for each error of the node.
             raise exc.node_error or exc from None
@@ -183,14 +183,14 @@ def _by_purpose(
     versions: Iterable[_Version], wish: Wish, options: GateOptions | None
 ) -> dict[str, list[_Version]]:
     """The versions by the purpose of their assets. A statement has one purpose."""
-    found: dict[str, list[_Version]] = {}
+    groups: dict[str, list[_Version]] = {}
     for version in versions:
-        own = options.purpose.nearest([version.asset]) if options is not None else ""
-        found.setdefault(wish.purpose or own, []).append(version)
-    return found
+        purpose = options.purpose.nearest([version.asset]) if options is not None else ""
+        groups.setdefault(wish.purpose or purpose, []).append(version)
+    return groups
 
 
-def _found(
+def _candidates(
     definitions: dg.Definitions,
     select: str,
     data: Mapping[str, Any],
@@ -200,11 +200,11 @@ def _found(
 ) -> Iterator[_Version | NotAdopted]:
     """Yield each version that a selection names, or why an asset has none."""
     graph = definitions.resolve_asset_graph()
-    chosen = {key for _, some in selections_of(graph, select) for key in some}
+    chosen = {key for _, named in selections_of(graph, select) for key in named}
     # Dagster's selections leave out the external assets that the selected ones read.
     external = {parent for key in chosen for parent in graph.get(key).parent_keys} & graph.external_asset_keys
     keys = sorted(chosen | external)
-    with project_instance() as instance, AssetLoader(graph, instance, _content_of) as finder:
+    with project_instance() as instance, AssetLoader(graph, instance, _managed_content) as finder:
         for number, key in enumerate(keys, 1):
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
@@ -222,13 +222,15 @@ def _found(
             table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
             if table is not None and not table.keeps_asset():
                 table = place = None
-            found: Callable[[str], MeasuredVersion | InLake] = partial(
-                _content, finder, node.assets_def, key, place
+            content_of: Callable[[str], MeasuredVersion | InLake] = partial(
+                _partition_content, finder, node.assets_def, key, place
             )
             if table is not None:
-                found = partial(table.content, partial(_recorded_as, client, name))
+                content_of = partial(table.content, partial(_recorded_as, client, name))
             partitions = _partitions(node.partitions_def, key, instance)
-            for candidate in _versions(name, shown, partitions, found, known=not node.is_external):
+            for candidate in _versions(
+                name, shown, partitions, content_of, is_made_here=not node.is_external
+            ):
                 yield (
                     replace(candidate, notes=notes, table=table)
                     if isinstance(candidate, _Version)
@@ -247,12 +249,12 @@ def _partitions(
     """The partitions that were made by earlier runs; all of them if the instance knows of none."""
     if definition is None:
         return ("",)
-    made = instance.get_materialized_partitions(key)
-    every = definition.get_partition_keys(dynamic_partitions_store=instance)
-    return [each for each in every if each in made] or every
+    materialized = instance.get_materialized_partitions(key)
+    defined = definition.get_partition_keys(dynamic_partitions_store=instance)
+    return [name for name in defined if name in materialized] or defined
 
 
-def _content(
+def _partition_content(
     finder: AssetLoader,
     assets: dg.AssetsDefinition,
     key: dg.AssetKey,
@@ -275,12 +277,12 @@ def _versions(
     partitions: Sequence[str],
     content_of: Callable[[str], MeasuredVersion | InLake],
     *,
-    known: bool,
+    is_made_here: bool,
 ) -> Iterator[_Version | NotAdopted]:
     """Yield the version of each partition that has data.
 
     Args:
-        known: whether the project makes the asset. Then an IO manager that finds nothing means that there is nothing.
+        is_made_here: if the project makes the asset, an IO manager that finds nothing means that there is nothing.
     """
     missing, why = 0, ""
     for partition in partitions:
@@ -289,7 +291,7 @@ def _versions(
         except UnhashableError:
             content = UNBOUND
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            if not known:
+            if not is_made_here:
                 content = UNBOUND
             else:
                 missing, why = missing + 1, f"there are no data: {type(exc).__name__}: {exc}"[:WHY_CHARS]
@@ -324,17 +326,17 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
         course.start(outputs, has_read=False)
     for version in versions:
         # Its rows are compared with keys and lists, which the node gives at the start.
-        some, slot = contents.get(version.asset, {}), Slot((version.asset,), version.partition)
+        by_slot, slot = contents.get(version.asset, {}), Slot((version.asset,), version.partition)
         try:
-            if version.lake is not None and slot in some:
-                some[slot] = version.lake.adopted(course, version.asset, version.partition)
+            if version.lake is not None and slot in by_slot:
+                by_slot[slot] = version.lake.adopted(course, version.asset, version.partition)
         except UnwritableError as exc:
-            del some[slot]
+            del by_slot[slot]
             refused.setdefault(version.asset, []).append(str(exc))
-    for asset, some in filter(lambda pair: pair[1], contents.items()):
-        course.record_kept(some)
-        bound = all(content.bound_by != "nothing" for content in some.values())
-        entry = AdoptedAsset(asset=asset, partitions=len(some), content="bound" if bound else "not bound")
+    for asset, by_slot in filter(lambda pair: pair[1], contents.items()):
+        course.record_kept(by_slot)
+        bound = all(content.bound_by != "nothing" for content in by_slot.values())
+        entry = AdoptedAsset(asset=asset, partitions=len(by_slot), content="bound" if bound else "not bound")
         report["adopted"].append(entry)
     report["left_out"] += [
         NotAdopted(asset=asset, partitions=len(reasons), why=reasons[0]) for asset, reasons in refused.items()
@@ -355,10 +357,10 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
     if answer.outcome == "ungoverned":
         raise _NotAdoptableError("no policy covers it")
     if output is None or output.mode not in PERMITTED:
-        own = next(
-            (each for each in answer.left_out if each.asset.partition("/")[2] == version.asset), answer
+        reasons = next(
+            (entry for entry in answer.left_out if entry.asset.partition("/")[2] == version.asset), answer
         )
-        raise _NotAdoptableError(listed(own.causes or own.needs))
+        raise _NotAdoptableError(listed(reasons.causes or reasons.needs))
     if version.content.seal:
         raise _NotAdoptableError("it is sealed, so nobody can see its content: run `comity key unseal` first")
     if version.lake is not None:

@@ -74,29 +74,29 @@ def name_of(graph: AssetGraph, key: dg.AssetKey) -> str:
 
 
 def names_concerned(
-    graph: AssetGraph, made: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
+    graph: AssetGraph, outputs: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
     """The assets that some work makes, and all that they come from, however far up. No work is too large for that.
 
     Raises:
         ConfigError: a partner's asset has no name.
     """
-    origins = {origin for key in made for origin in graph.get_ancestor_asset_keys(key)}
+    origins = {origin for key in outputs for origin in graph.get_ancestor_asset_keys(key)}
     name = partial(name_of, graph)
-    return frozenset(map(name, made)), frozenset(map(name, origins.union(read)))
+    return frozenset(map(name, outputs)), frozenset(map(name, origins.union(read)))
 
 
-def parents_read(graph: AssetGraph, made: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
+def parents_read(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
     """The assets on which the assets of a unit of work depend. One that depends on itself reads earlier partitions."""
     return {
-        parent for key in made for parent in graph.get(key).parent_keys if parent not in made or parent == key
+        parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
     }
 
 
 def outputs_made(
     where: str,
     graph: AssetGraph,
-    made: Collection[dg.AssetKey],
+    keys: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
     stores: Stores,
     unseen: Collection[str],
@@ -114,19 +114,19 @@ def outputs_made(
         ConfigError: there are more outputs than one intent holds, or the metadata of an asset does not say clearly
             whether it has an outside effect, or which column names its subjects.
     """
-    if len(made) * max(1, len(partitions)) > ITEMS_MAX:
+    if len(keys) * max(1, len(partitions)) > ITEMS_MAX:
         raise ConfigError(
-            f"{where} materializes {len(partitions)} partitions of {len(made)} assets at once where at most"
+            f"{where} materializes {len(partitions)} partitions of {len(keys)} assets at once where at most"
             f" {ITEMS_MAX} may be asked for: run it in smaller ranges"
         )
-    outside = {parent for key in made for parent in graph.get(key).parent_keys if parent not in made}
-    for key in made:
+    outside = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
+    for key in keys:
         node = graph.get(key)
         name, metadata = name_of(graph, key), node.metadata
-        own = {parent for parent in node.parent_keys if parent in made and parent != key}
+        inside = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # None stands for all inputs of the unit.
-        read = set(node.parent_keys) if DBT_ID in metadata else outside | own if own else None
-        reads = sorted(name_of(graph, each) for each in read) if read is not None else None
+        read = set(node.parent_keys) if DBT_ID in metadata else outside | inside if inside else None
+        reads = sorted(name_of(graph, source) for source in read) if read is not None else None
         columns, notes = declared_columns(metadata), column_notes(metadata)
         external_effect = _has_external_effect(name, metadata)
         # A wrong value stops the step before it asks.
@@ -150,7 +150,7 @@ def inputs_read(
     where: str,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
-    made: tuple[dg.AssetKey, ...],
+    outputs: tuple[dg.AssetKey, ...],
     read: Iterable[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputForm, ...]:
@@ -163,31 +163,31 @@ def inputs_read(
     Raises:
         ConfigError: the unit reads more slots than one intent can hold.
     """
-    found: set[tuple[str, str]] = set()
+    slots: set[tuple[str, str]] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
         for key in read:
             name = name_of(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
-                found.add((name, ""))
+                slots.add((name, ""))
                 continue
-            for child in made:
+            for child in outputs:
                 if key not in graph.get(child).parent_keys:
                     continue
                 for partition in partitions if graph.get(child).partitions_def is not None else (None,):
                     mapped = graph.get_parent_partition_keys_for_child(partition, key, child)
-                    found.update((name, str(each)) for each in mapped.partitions_subset.get_partition_keys())
-                    if len(found) > INPUTS_MAX:
+                    slots.update((name, str(part)) for part in mapped.partitions_subset.get_partition_keys())
+                    if len(slots) > INPUTS_MAX:
                         raise ConfigError(
                             f"{where} reads more than {INPUTS_MAX} partitions at once: run it in smaller ranges"
                         )
-            if not made:
-                found.update((name, each) for each in partitions or ("",))
-    return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(found))
+            if not outputs:
+                slots.update((name, part) for part in partitions or ("",))
+    return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(slots))
 
 
 def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
-    said = metadata.get(EXTERNAL_EFFECT, False)
-    declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
+    entry = metadata.get(EXTERNAL_EFFECT, False)
+    declared = entry.value if isinstance(entry, dg.BoolMetadataValue) else entry
     if not isinstance(declared, bool):
         # If another value counted as False, the message would be sent without the approval.
         raise ConfigError(f"{EXTERNAL_EFFECT} of {name} is {declared!r:.80}, neither True nor False")
@@ -200,15 +200,15 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
     Raises:
         ConfigError: the metadata is not the name of a column.
     """
-    said = metadata.get(SUBJECT)
+    entry = metadata.get(SUBJECT)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
-    if said is None and manifest is not None:
+    if entry is None and manifest is not None:
         from comity.node.sql_tracing.dbt_manifest import dbt_subject
 
-        said = dbt_subject(manifest, str(metadata.get(DBT_ID)))
-    if said is None:
+        entry = dbt_subject(manifest, str(metadata.get(DBT_ID)))
+    if entry is None:
         return ""
-    column = said.value if isinstance(said, dg.TextMetadataValue) else said
+    column = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
     if not isinstance(column, str) or not column:
         raise ConfigError(f"{SUBJECT} is {column!r:.80}, not the name of a column")
     return column
@@ -239,30 +239,31 @@ def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | W
 
 
 def _belongs(
-    partitions: dg.PartitionsDefinition[Any] | None, named: Any, partition: str, key: dg.AssetKey
+    partitions: dg.PartitionsDefinition[Any] | None, expr: Any, partition: str, key: dg.AssetKey
 ) -> dict[str, str | Window]:
-    named = named.value if isinstance(named, (dg.TextMetadataValue, dg.JsonMetadataValue)) else named
-    if partitions is None or not partition or named is None:
+    expr = expr.value if isinstance(expr, (dg.TextMetadataValue, dg.JsonMetadataValue)) else expr
+    if partitions is None or not partition or expr is None:
         return {}
     if isinstance(partitions, dg.MultiPartitionsDefinition):
         keys = partitions.get_partition_key_from_str(partition).keys_by_dimension
-        dimensions = {each.name: each.partitions_def for each in partitions.partitions_defs}
-        if not isinstance(named, Mapping) or set(cast("Mapping[str, Any]", named)) != set(dimensions):
+        dimensions = {dimension.name: dimension.partitions_def for dimension in partitions.partitions_defs}
+        if not isinstance(expr, Mapping) or set(cast("Mapping[str, Any]", expr)) != set(dimensions):
             raise ConfigError(
                 f"{PARTITION_EXPR} of {key.to_user_string()} names a column for each of {', '.join(sorted(dimensions))}"
             )
-        by_dimension = cast("Mapping[str, object]", named)
+        by_dimension = cast("Mapping[str, object]", expr)
         return {
-            str(by_dimension[name]): _wanted(each, keys[name]) for name, each in sorted(dimensions.items())
+            str(by_dimension[name]): _key_or_window(part, keys[name])
+            for name, part in sorted(dimensions.items())
         }
-    if not isinstance(named, str):
+    if not isinstance(expr, str):
         raise ConfigError(
-            f"{PARTITION_EXPR} of {key.to_user_string()} is {named!r:.80}, not the name of a column"
+            f"{PARTITION_EXPR} of {key.to_user_string()} is {expr!r:.80}, not the name of a column"
         )
-    return {named: _wanted(partitions, partition)}
+    return {expr: _key_or_window(partitions, partition)}
 
 
-def _wanted(partitions: dg.PartitionsDefinition[Any], key: str) -> str | Window:
+def _key_or_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | Window:
     if isinstance(partitions, dg.TimeWindowPartitionsDefinition):
         window = partitions.time_window_for_partition_key(key)
         return window.start, window.end

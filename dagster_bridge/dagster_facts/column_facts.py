@@ -50,15 +50,15 @@ def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
     lineage = lineage.value if isinstance(lineage, dg.TableColumnLineageMetadataValue) else lineage
     if isinstance(lineage, dg.TableColumnLineage):
         for name, read in lineage.deps_by_column.items():
-            sources[name].update(each.column_name for each in read)
+            sources[name].update(source.column_name for source in read)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
         from comity.node.sql_tracing.dbt_manifest import dbt_columns
 
-        found = dbt_columns(manifest, str(metadata[DBT_ID]))
-        for name, data_class in found.classes.items():
+        traced = dbt_columns(manifest, str(metadata[DBT_ID]))
+        for name, data_class in traced.classes.items():
             classes[name].add(data_class)
-        for name, names in found.sources.items():
+        for name, names in traced.sources.items():
             sources[name].update(names)
     return [
         ColumnNoteForm(name, sorted(classes[name]), sorted(sources[name]))

@@ -77,21 +77,21 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         SeveralGatesError: the definitions were governed with different options.
         ConfigError: the metadata does not have the form that `announce` writes.
     """
-    said = [value for key, value in sorted(metadata.items()) if key.startswith(GATE_PREFIX)]
-    if not said:
+    entries = [value for key, value in sorted(metadata.items()) if key.startswith(GATE_PREFIX)]
+    if not entries:
         return None
-    first, *others = (_read(value) for value in said)
+    first, *others = (_read(value) for value in entries)
     bare = partial(
         msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourcesForm()
     )
     if any(bare(other) != bare(first) for other in others):
         raise SeveralGatesError("definitions of this code location were governed with different options")
-    stores = {name: kind for each in (first, *others) for name, kind in each.stores.items()}
-    purposes = {name: purpose for each in (first, *others) for name, purpose in each.purposes.items()}
-    unseen = tuple(sorted({name for each in (first, *others) for name in each.unseen}))
-    forms = [each.sources for each in (first, *others)]
-    given = [(name, [form.lists[at] for at in ats]) for form in forms for name, ats in form.assets.items()]
-    sources = dict(given)
+    stores = {name: kind for gate in (first, *others) for name, kind in gate.stores.items()}
+    purposes = {name: purpose for gate in (first, *others) for name, purpose in gate.purposes.items()}
+    unseen = tuple(sorted({name for gate in (first, *others) for name in gate.unseen}))
+    forms = [gate.sources for gate in (first, *others)]
+    pairs = [(name, [form.lists[at] for at in ats]) for form in forms for name, ats in form.assets.items()]
+    sources = dict(pairs)
     return msgspec.structs.replace(
         first,
         stores=dict(sorted(stores.items())),
@@ -100,7 +100,7 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         pooled=tuple(sorted({name for facts in (first, *others) for name in facts.pooled})),
         sources=form_of(sources),
         # If two files have governed an asset, only its step knows which was the last.
-        asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in given),
+        asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),
     )
 
 

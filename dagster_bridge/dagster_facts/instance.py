@@ -68,7 +68,7 @@ _TAG_LIMITS: Final = "tag_concurrency_limits"
 _OVER: Final = (dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED)
 _OUTSIDE: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
 """Runs that were not launched yet, and runs of which Dagster only keeps a record."""
-OPEN: Final = tuple(each for each in dg.DagsterRunStatus if each not in (*_OVER, *_OUTSIDE))
+OPEN: Final = tuple(status for status in dg.DagsterRunStatus if status not in (*_OVER, *_OUTSIDE))
 """All others, also in a status that a later version of Dagster has added: such a run may still write."""
 
 
@@ -194,10 +194,10 @@ def retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, st
 def fail(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
     """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
     instance.add_run_tags(run.run_id, no_retry_tags(run, MAX_RETRIES_TAG, "0"))
-    again = instance.get_run_by_id(run.run_id)
+    current = instance.get_run_by_id(run.run_id)
     error = SerializableErrorInfo(message, [], _REFUSED)
     data = JobFailureData(error=error, failure_reason=RunFailureReason.RUN_EXCEPTION)
-    instance.report_run_failed(again or run, message, data)
+    instance.report_run_failed(current or run, message, data)
 
 
 def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
@@ -226,9 +226,9 @@ def oldest_runs(
 def going_runs(instance: dg.DagsterInstance, released: Mapping[str, str], limit: int) -> list[str]:
     """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
     beyond = [status for status in OPEN if status != dg.DagsterRunStatus.QUEUED]
-    found = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
+    started = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
     leaving = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released))
-    return [*found, *instance.get_run_ids(leaving, limit=limit)]
+    return [*started, *instance.get_run_ids(leaving, limit=limit)]
 
 
 def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
@@ -251,7 +251,9 @@ def last_event_at(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
 
 def with_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:
     """A queue's configuration by which runs with a tag stay in the queue."""
-    return config._replace(tag_concurrency_limits=_and_hold(config.tag_concurrency_limits, key, value))
+    return config._replace(
+        tag_concurrency_limits=_limits_with_hold(config.tag_concurrency_limits, key, value)
+    )
 
 
 def hold_by_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
@@ -262,12 +264,14 @@ def hold_by_settings(instance: dg.DagsterInstance, key: str, value: str) -> None
     """
     runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
     if _TAG_LIMITS in runs:
-        runs[_TAG_LIMITS] = _and_hold(runs[_TAG_LIMITS], key, value)
+        runs[_TAG_LIMITS] = _limits_with_hold(runs[_TAG_LIMITS], key, value)
 
 
-def _and_hold(limits: Iterable[Mapping[str, Any]] | None, key: str, value: str) -> list[Mapping[str, Any]]:
+def _limits_with_hold(
+    limits: Iterable[Mapping[str, Any]] | None, key: str, value: str
+) -> list[Mapping[str, Any]]:
     hold = {"key": key, "value": value, "limit": 0}
-    return [*(each for each in limits or () if each != hold), hold]
+    return [*(limit for limit in limits or () if limit != hold), hold]
 
 
 def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:

@@ -175,9 +175,9 @@ def check_found(context: StepExecutionContext, result: dg.AssetCheckResult) -> t
     named: dict[dg.AssetKey, set[str]] = {}
     for key in assets_def.check_keys if assets_def is not None else ():
         named.setdefault(key.asset_key, set()).add(key.name)
-    found = result.resolve_target_check_key(named)
-    spec = assets_def.get_spec_for_check_key(found) if assets_def is not None else None
-    return found.asset_key, found.name, spec is not None and spec.blocking
+    check = result.resolve_target_check_key(named)
+    spec = assets_def.get_spec_for_check_key(check) if assets_def is not None else None
+    return check.asset_key, check.name, spec is not None and spec.blocking
 
 
 def drop_attached(context: StepExecutionContext) -> list[str]:
@@ -187,16 +187,16 @@ def drop_attached(context: StepExecutionContext) -> list[str]:
     """
     accumulator = getattr(context, ATTACHED)
     entries: Mapping[Any, Mapping[str, object]] = accumulator.per_output_metadata
-    of_outputs = {handle: each for handle, each in entries.items() if not hasattr(handle, "asset_key")}
+    of_outputs = {handle: added for handle, added in entries.items() if not hasattr(handle, "asset_key")}
     setattr(context, ATTACHED, type(accumulator)(per_output_metadata=of_outputs))
-    return [key for handle, each in entries.items() if handle not in of_outputs for key in each]
+    return [key for handle, added in entries.items() if handle not in of_outputs for key in added]
 
 
 @contextlib.contextmanager
 def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> Generator[None]:
     """Give an IO manager the metadata of an output, and keep them out of the event log if it repeats them."""
-    given: Any = context
-    plain = given.get_output_context
+    untyped: Any = context
+    plain = untyped.get_output_context
 
     def is_repeated(key: str, value: Any) -> bool:
         # Equal numbers under another key are chance, and the bridge says its own entries by itself.
@@ -207,48 +207,48 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
 
     def with_metadata(handle: Any, _: object = None) -> Any:
         storing = plain(handle, metadata)
-        said = storing.consume_logged_metadata
+        consume = storing.consume_logged_metadata
         storing.consume_logged_metadata = lambda: {
-            k: each for k, each in said().items() if not is_repeated(k, each)
+            k: value for k, value in consume().items() if not is_repeated(k, value)
         }
         return storing
 
-    given.get_output_context = with_metadata
+    untyped.get_output_context = with_metadata
     try:
         yield
     finally:
-        del given.get_output_context
+        del untyped.get_output_context
 
 
 @contextlib.contextmanager
-def _handling(context: StepExecutionContext, shield: Shield | None) -> Generator[None]:
+def _shielded(context: StepExecutionContext, shield: Shield | None) -> Generator[None]:
     """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
     if shield is None:
         yield
         return
-    given: Any = context
-    plain = given.get_io_manager
+    untyped: Any = context
+    plain = untyped.get_io_manager
 
     def handle_output(handle: Any, storing: dg.OutputContext, value: object) -> Iterator[Any]:
         with shield:
-            said = plain(handle).handle_output(storing, value)
-            yield from said if inspect.isgenerator(said) else filter(None, [said])
+            events = plain(handle).handle_output(storing, value)
+            yield from events if inspect.isgenerator(events) else filter(None, [events])
 
     def shielded(handle: Any) -> object:
         return SimpleNamespace(handle_output=functools.partial(handle_output, handle))
 
-    given.get_io_manager = shielded
+    untyped.get_io_manager = shielded
     try:
         yield
     finally:
-        del given.get_io_manager
+        del untyped.get_io_manager
 
 
 def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.AbstractContextManager[None]:
     """Treat errors as those of an IO manager, so that the step's retry policy sees them."""
-    step, said = context.step.key, f"Error occurred while handling output {output_name!r}:"
+    step, text = context.step.key, f"Error occurred while handling output {output_name!r}:"
     return op_execution_error_boundary(
-        DagsterExecutionHandleOutputError, lambda: said, context, step_key=step, output_name=output_name
+        DagsterExecutionHandleOutputError, lambda: text, context, step_key=step, output_name=output_name
     )
 
 
@@ -267,8 +267,8 @@ def say_of_partitions(
 
 def reports_values(kind: dg.DagsterType) -> bool:
     """Whether a type has a custom check function. Such a function's text about a value goes to the event log."""
-    own = type(kind) is dg.DagsterType or not type(kind).__module__.startswith("dagster.")
-    return own or any(reports_values(inner) for inner in kind.inner_types)
+    is_custom = type(kind) is dg.DagsterType or not type(kind).__module__.startswith("dagster.")
+    return is_custom or any(reports_values(inner) for inner in kind.inner_types)
 
 
 def function_of(op: dg.OpDefinition) -> Callable[..., Any]:
@@ -421,19 +421,19 @@ def place_step_gates(stores: Stores) -> None:
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
         gate = gate_of(context.op_def)
-        given: Any = context
+        untyped: Any = context
         try:
             if gate is not None and stores.keeps(context, output):
                 yield from getattr(execute_step, SAYING)(
                     step_context=context,
-                    output_context=given.get_output_context(handle, output.metadata),
+                    output_context=untyped.get_output_context(handle, output.metadata),
                     output=output,
                     output_def=context.op_def.output_def_named(handle.output_name),
                     manager_metadata={},
                 )
             else:
                 output = output if gate is None else stores.before_storing(gate, context, output)
-                with _handling(context, stores.shield(context, output)):
+                with _shielded(context, stores.shield(context, output)):
                     yield from store(context, handle, output)
         finally:
             stores.left(context)
@@ -475,7 +475,7 @@ def place_dbt_gate() -> None:
 
     @functools.wraps(run.__func__)
     def governed(cls: Any, args: Sequence[str], **others: Any) -> Any:
-        return run.__func__(cls, _run_instead(args), **others)
+        return run.__func__(cls, _governed_command(args), **others)
 
     setattr(governed, _GATE_MARK, True)
     invocation: Any = DbtCliInvocation
@@ -483,19 +483,19 @@ def place_dbt_gate() -> None:
     invocation.run = classmethod(replaced)
 
     resource: Any = DbtCliResource
-    asked = inspect.getattr_static(resource, DBT_VERSION)
+    original = inspect.getattr_static(resource, DBT_VERSION)
 
     def version(self: Any) -> Any:
         """The gate runs the dbt of this environment. Starting it to ask for its version takes seconds."""
-        if _run_instead(["dbt"]) != ["dbt"]:
+        if _governed_command(["dbt"]) != ["dbt"]:
             with contextlib.suppress(PackageNotFoundError):
                 return Version(installed_version("dbt-core"))
-        return asked.__get__(self, type(self))
+        return original.__get__(self, type(self))
 
     setattr(resource, DBT_VERSION, property(version))
 
 
-def _run_instead(command: Sequence[str]) -> Sequence[str]:
+def _governed_command(command: Sequence[str]) -> Sequence[str]:
     """The command that the current step runs instead of a command of dbt. Without a gate, it is the same command."""
     context = current_step()
     gate = gate_of(context.op_def) if context is not None else None
@@ -536,12 +536,12 @@ def _gated_compute(function: Callable[..., Any], gate: ComputeGate) -> Callable[
 
 
 def _gated(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
-    governed = _gated_kind(function, gate)
+    governed = _wrapper_of_same_kind(function, gate)
     setattr(governed, _GATE_MARK, gate)
     return governed
 
 
-def _gated_kind(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+def _wrapper_of_same_kind(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
     if inspect.isasyncgenfunction(function):
 
         @functools.wraps(function)
@@ -586,7 +586,7 @@ def _looked_at(result: object, watch: ComputeWatch | None) -> object:
         return result
     # Dagster's own results are named tuples. Only a plain tuple stands for several outputs.
     if type(result) is tuple:
-        return tuple(watch.look(each) for each in cast("tuple[object, ...]", result))
+        return tuple(watch.look(output) for output in cast("tuple[object, ...]", result))
     return watch.look(result)
 
 

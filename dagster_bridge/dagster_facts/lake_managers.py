@@ -27,8 +27,8 @@ _REBUILD: Final = {
 
 def lake_kind(manager: Any) -> str:
     """The kind of an IO manager that keeps lake tables; empty for any other."""
-    own = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else manager
-    return next((each.__name__ for each in own.__class__.__mro__ if each.__name__ in _REBUILD), "")
+    writer = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else manager
+    return next((base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD), "")
 
 
 def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
@@ -39,26 +39,28 @@ def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
     from comity.steps.lakes.iceberg import iceberg_in
 
     is_input = isinstance(context, dg.InputContext)
-    one: Any = of_partition(context, partition) if is_input else to_load(context, None, partition)
+    loading: Any = of_partition(context, partition) if is_input else to_load(context, None, partition)
     if kind == _POLARS:
-        path = (files_of(manager, one) or {})[partition]
-        is_shared = partition and _entries(one.upstream_output.definition_metadata).get("partition_by")
+        path = (files_of(manager, loading) or {})[partition]
+        is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
         where: Where = (
-            {name: keys[0] for name, _, keys in manager.get_partition_filters(one)} if is_shared else {}
+            {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
         )
         # A reader can ask for an earlier version, which may hold withheld values.
-        asked = (context.definition_metadata or {}).get("version") if is_input else None
-        asked = manager.version if is_input and asked is None else asked
-        return delta_at(str(path), manager.storage_options, where, None if asked is None else int(asked))
-    table = manager._get_table_slice(one, one.upstream_output)
-    where = {each.partition_expr: _wanted(each.partitions) for each in table.partition_dimensions or ()}
-    with manager._db_client.connect(one, table) as connection:
+        version = (context.definition_metadata or {}).get("version") if is_input else None
+        version = manager.version if is_input and version is None else version
+        return delta_at(str(path), manager.storage_options, where, None if version is None else int(version))
+    table = manager._get_table_slice(loading, loading.upstream_output)
+    where = {
+        part.partition_expr: _key_or_window(part.partitions) for part in table.partition_dimensions or ()
+    }
+    with manager._db_client.connect(loading, table) as connection:
         if kind == _ICEBERG:
             return iceberg_in(connection, f"{table.schema}.{table.table}", where)
         return delta_at(connection.table_uri, connection.storage_options, where)
 
 
-def _wanted(keys: Any) -> Any:
+def _key_or_window(keys: Any) -> Any:
     is_window = isinstance(keys, dg.TimeWindow)
     return (keys.start.replace(tzinfo=None), keys.end.replace(tzinfo=None)) if is_window else str(keys[0])
 
@@ -67,13 +69,13 @@ def mode_of(manager: Any, context: Any) -> Mode:
     """The way in which an IO manager for lake tables will write an output."""
     from comity.steps.lakes.writing import DROP_FIRST, Mode
 
-    kind, said, config = (
+    kind, early, config = (
         lake_kind(manager),
         _entries(context.definition_metadata),
         _entries(context.resource_config),
     )
     by = (
-        said.get("partition_by" if kind == _POLARS else "partition_expr")
+        early.get("partition_by" if kind == _POLARS else "partition_expr")
         if context.has_asset_partitions
         else None
     )
@@ -81,14 +83,16 @@ def mode_of(manager: Any, context: Any) -> Mode:
     keys: Any = ()
     if kind == _ICEBERG:
         late = _entries(context.output_metadata)
-        mode, new_schema = _plain(late.get("write_mode") or said.get("write_mode")), False
-        for options in (_entries(each.get("upsert_options")) for each in (said, late) if mode == "upsert"):
+        mode, new_schema = _plain(late.get("write_mode") or early.get("write_mode")), False
+        for options in (
+            _entries(source.get("upsert_options")) for source in (early, late) if mode == "upsert"
+        ):
             keys = options.get("join_cols", keys)
     elif kind == _DELTA:
-        mode = _plain(said.get("mode") or config.get("mode"))
-        new_schema = bool(said.get("overwrite_schema") or config.get("overwrite_schema"))
+        mode = _plain(early.get("mode") or config.get("mode"))
+        new_schema = bool(early.get("overwrite_schema") or config.get("overwrite_schema"))
     else:
-        mode, options = _plain(said.get("mode") or manager.mode), _entries(said.get("delta_write_options"))
+        mode, options = _plain(early.get("mode") or manager.mode), _entries(early.get("delta_write_options"))
         new_schema = _plain(manager.schema_mode or options.get("schema_mode")) == "overwrite"
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode

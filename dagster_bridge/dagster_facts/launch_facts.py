@@ -119,16 +119,17 @@ def launch_facts(
         ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
             intent can hold.
     """
-    made = _made(run, graph, instance)
-    if not made:
+    by_unit = _made(run, graph, instance)
+    if not by_unit:
         return None
-    every = {key for keys in made.values() for key in keys}
-    partitions = _partitions(run, instance, partitions_among(graph, every))
+    all_keys = {key for keys in by_unit.values() for key in keys}
+    partitions = _partitions(run, instance, partitions_among(graph, all_keys))
     units = [
-        _unit(name, keys, graph, instance, partitions, stores, unseen) for name, keys in sorted(made.items())
+        _unit(name, keys, graph, instance, partitions, stores, unseen)
+        for name, keys in sorted(by_unit.items())
     ]
     units = [replace(unit, awaits_answers=all(name in pooled for name in unit.keys)) for unit in units]
-    return LaunchFacts(graph, _in_order(units), partitions, names_concerned(graph, every)[1])
+    return LaunchFacts(graph, _in_order(units), partitions, names_concerned(graph, all_keys)[1])
 
 
 def assets_concerned(
@@ -143,12 +144,12 @@ def _made(run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance) -
     if run.execution_plan_snapshot_id is None:
         return {}
     plan = instance.get_execution_plan_snapshot(run.execution_plan_snapshot_id)
-    made: dict[str, set[dg.AssetKey]] = {}
+    by_unit: dict[str, set[dg.AssetKey]] = {}
     for unit, key in outputs_of_plan(plan):
         wanted = run.asset_selection is None or key in run.asset_selection
         if wanted and graph.has(key) and graph.get(key).is_materializable:
-            made.setdefault(unit, set()).add(key)
-    return made
+            by_unit.setdefault(unit, set()).add(key)
+    return by_unit
 
 
 def _unit(
@@ -161,16 +162,18 @@ def _unit(
     unseen: Collection[str],
 ) -> PlannedStep:
     where = f"step {name}"
-    made = tuple(sorted(keys, key=lambda key: tuple(key.path)))
-    outputs = tuple(outputs_made(where, graph, made, partitions, stores, unseen))
-    inputs = inputs_read(where, graph, instance, made, parents_read(graph, keys), partitions)
-    together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in made)
-    return PlannedStep(name, {name_of(graph, key): key for key in made}, outputs, inputs, together=together)
+    ordered = tuple(sorted(keys, key=lambda key: tuple(key.path)))
+    outputs = tuple(outputs_made(where, graph, ordered, partitions, stores, unseen))
+    inputs = inputs_read(where, graph, instance, ordered, parents_read(graph, keys), partitions)
+    together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
+    return PlannedStep(
+        name, {name_of(graph, key): key for key in ordered}, outputs, inputs, together=together
+    )
 
 
 def partitions_among(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.PartitionsDefinition[Any] | None:
     """The partitions of a run's assets. All partitioned assets of a run have the same partitions."""
-    return next((found for key in keys if (found := graph.get(key).partitions_def) is not None), None)
+    return next((defined for key in keys if (defined := graph.get(key).partitions_def) is not None), None)
 
 
 def _partitions(
@@ -181,13 +184,13 @@ def _partitions(
     Raises:
         ConfigError: there is no such partition.
     """
-    one = run.tags.get(PARTITION_NAME_TAG)
-    if one is not None:
+    partition = run.tags.get(PARTITION_NAME_TAG)
+    if partition is not None:
         with partition_loading_context(dynamic_partitions_store=instance):
-            if definition is not None and not definition.has_partition_key(one):
+            if definition is not None and not definition.has_partition_key(partition):
                 # A run for a partition that cannot exist would wait forever.
-                raise ConfigError(f"there is no partition {one}")
-        return (one,)
+                raise ConfigError(f"there is no partition {partition}")
+        return (partition,)
     first, last = run.tags.get(ASSET_PARTITION_RANGE_START_TAG), run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
     if first is None or last is None or definition is None:
         return ()
@@ -201,20 +204,20 @@ def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     done: dict[str, PlannedStep] = {}
     waiting = list(units)
     while waiting:
-        ready = [unit for unit in waiting if all(each in done for each in _makers(unit, maker))]
+        ready = [unit for unit in waiting if all(name in done for name in _makers(unit, maker))]
         # Slots cannot form a cycle. If Dagster's partition mapping reports one, the units keep their present order.
         for unit in ready or waiting:
-            done[unit.name] = _placed(unit, maker, done)
+            done[unit.name] = _with_inputs_traced(unit, maker, done)
         waiting = [unit for unit in waiting if unit.name not in done]
     return tuple(done.values())
 
 
 def _makers(unit: PlannedStep, maker: Mapping[Slot, PlannedStep]) -> set[str]:
-    found = {maker[slot].name for each in unit.inputs if (slot := (each.asset, each.partition)) in maker}
-    return found - {unit.name}
+    names = {maker[slot].name for read in unit.inputs if (slot := (read.asset, read.partition)) in maker}
+    return names - {unit.name}
 
 
-def _placed(
+def _with_inputs_traced(
     unit: PlannedStep, maker: Mapping[Slot, PlannedStep], done: Mapping[str, PlannedStep]
 ) -> PlannedStep:
     inside: set[Slot] = set()

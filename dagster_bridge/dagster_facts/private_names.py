@@ -159,21 +159,21 @@ def check_dagster() -> None:
     gone = [
         f"{place.rpartition(':')[2]}.{name}"
         for place, names in checked.items()
-        for name, given in names.items()
-        if not _exists(place, name, given)
+        for name, arguments in names.items()
+        if not _exists(place, name, arguments)
     ]
     if gone:
         raise _changed(gone)
 
 
-def _exists(place: str, name: str, given: int) -> bool:
+def _exists(place: str, name: str, arguments: int) -> bool:
     try:
         owner = pkgutil.resolve_name(place)
-        if given == _KEPT:
+        if arguments == _KEPT:
             return name in inspect.unwrap(owner.__init__).__code__.co_names
-        found = getattr(owner, name)
-        if given:
-            inspect.signature(found).bind(*range(given))
+        attribute = getattr(owner, name)
+        if arguments:
+            inspect.signature(attribute).bind(*range(arguments))
     except (ImportError, AttributeError, TypeError):
         return False
     return True

@@ -37,7 +37,7 @@ from comity.steps.project_stores.kept_content import KeptTable
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.open_file import AnyPath
 
-_ASKED_BY: Final = ("execute", "cursor", "query")
+_QUERY_METHODS: Final = ("execute", "cursor", "query")
 """How connections of databases are asked: DuckDB and SQLAlchemy, DB-API, BigQuery."""
 _CATALOGUES: Final = (
     "information_schema.columns WHERE lower(table_schema) = lower('{schema}') AND lower(table_name) = lower('{table}')",
@@ -62,45 +62,45 @@ def partitions_in(context: dg.InputContext | dg.OutputContext) -> tuple[str, ...
 
 def of_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
     """The context for one partition, without metadata that select a part of the table."""
-    one: Any = copy.copy(context)
-    one._definition_metadata = {}
-    one._resources_cm = None
+    loading: Any = copy.copy(context)
+    loading._definition_metadata = {}
+    loading._resources_cm = None
     if partition:
-        one._asset_partitions_subset = _only(context, partition)
-    return cast("dg.InputContext", one)
+        loading._asset_partitions_subset = _subset_of(context, partition)
+    return cast("dg.InputContext", loading)
 
 
 def for_partition(context: dg.InputContext, partition: str, metadata: Mapping[str, Any]) -> dg.InputContext:
     """The context in which another partition is loaded outside of a run. Dagster would make two instances for it."""
-    one: Any = copy.copy(context)
-    one._resources_cm = None
-    one._definition_metadata, one._partition_key = metadata, partition
-    definition = one._asset_partitions_def
+    clone: Any = copy.copy(context)
+    clone._resources_cm = None
+    clone._definition_metadata, clone._partition_key = metadata, partition
+    definition = clone._asset_partitions_def
     with partition_loading_context(dynamic_partitions_store=context.instance):
         keys = dg.PartitionKeyRange(partition, partition)
-        one._asset_partitions_subset = definition.empty_subset().with_partition_key_range(definition, keys)
-    return cast("dg.InputContext", one)
+        clone._asset_partitions_subset = definition.empty_subset().with_partition_key_range(definition, keys)
+    return cast("dg.InputContext", clone)
 
 
 def to_load(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
     """The context in which an IO manager loads what it has just stored, as a value of the same type."""
-    given: Any = context
-    partitioned = given.asset_partitions_def if partition else None
+    storing: Any = context
+    partitioned = storing.asset_partitions_def if partition else None
     return dg.InputContext(
         name=context.name,
-        job_name=given.job_name,
-        op_def=given.op_def,
+        job_name=storing.job_name,
+        op_def=storing.op_def,
         upstream_output=context,
         dagster_type=dg.PythonObjectDagsterType(_public_class(type(value))),
-        log_manager=given.log,
-        resource_config=given.resource_config,
-        resources=given.resources,
-        step_context=given.step_context,
+        log_manager=storing.log,
+        resource_config=storing.resource_config,
+        resources=storing.resources,
+        step_context=storing.step_context,
         asset_key=context.asset_key,
         partition_key=partition or None,
-        asset_partitions_subset=_only(context, partition) if partition else None,
+        asset_partitions_subset=_subset_of(context, partition) if partition else None,
         asset_partitions_def=partitioned,
-        instance=given.step_context.instance,
+        instance=storing.step_context.instance,
     )
 
 
@@ -111,13 +111,13 @@ def _public_class(kind: type) -> type:
 
 def as_spark_frame(context: dg.InputContext) -> dg.InputContext:
     """The context of an input that asks for a data frame of Spark."""
-    one: Any = copy.copy(context)
-    one._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
-    one._resources_cm = None
-    return cast("dg.InputContext", one)
+    loading: Any = copy.copy(context)
+    loading._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
+    loading._resources_cm = None
+    return cast("dg.InputContext", loading)
 
 
-def _only(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
+def _subset_of(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
     definition: Any = context.asset_partitions_def
     keys = context.asset_partition_keys
     return definition.subset_with_partition_keys([next(key for key in keys if str(key) == partition)])
@@ -127,10 +127,10 @@ def files_of(manager: object, context: dg.InputContext | dg.OutputContext) -> Ma
     """The file or folder of each partition, if an IO manager keeps values in files; otherwise None."""
     if not isinstance(manager, UPathIOManager):
         return None
-    own: Any = manager
+    untyped: Any = manager
     if context.has_asset_key and context.has_asset_partitions:
-        return {str(key): path for key, path in own._get_paths_for_partitions(context).items()}
-    return {"": own._get_path(context)}
+        return {str(key): path for key, path in untyped._get_paths_for_partitions(context).items()}
+    return {"": untyped._get_path(context)}
 
 
 def has_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
@@ -146,9 +146,10 @@ def has_files(manager: object, context: StepExecutionContext, output: dg.Output[
 
 def replaces_whole(manager: object) -> bool:
     """Whether an IO manager is known to keep exactly the value that it got last: Dagster's own for files."""
-    own: Any = PickledObjectFilesystemIOManager
+    base: Any = PickledObjectFilesystemIOManager
     return all(
-        getattr(type(manager), name, None) is getattr(own, name) for name in ("dump_to_path", "handle_output")
+        getattr(type(manager), name, None) is getattr(base, name)
+        for name in ("dump_to_path", "handle_output")
     )
 
 
@@ -194,8 +195,8 @@ def table_kept(
     table = table._replace(partition_dimensions=None, columns=None)
     kept = _table_in_database(manager._db_client, storing, table)
     if kept is not None and withheld:
-        listed = _in_catalogue(manager._db_client, storing, table) or {}
-        kept = replace(kept, required=frozenset(each for each, optional in listed.items() if not optional))
+        listed = _nullable_by_column(manager._db_client, storing, table) or {}
+        kept = replace(kept, required=frozenset(name for name, optional in listed.items() if not optional))
     return kept
 
 
@@ -203,27 +204,27 @@ def storing_context(
     context: StepExecutionContext, output_name: str, metadata: Mapping[str, Any] | None
 ) -> Any:
     """The context in which an IO manager stores an output."""
-    given: Any = context
-    return given.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
+    untyped: Any = context
+    return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
 def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
     """The table that an IO manager of the project loads, whatever its store is."""
     partition = partitions_in(storing)[0]
     try:
-        found: Any = manager.load_input(to_load(storing, value, partition))
+        table: Any = manager.load_input(to_load(storing, value, partition))
     except NotImplementedError:
         return None
     except Exception as exc:
-        made = dg.AssetRecordsFilter(storing.asset_key, asset_partitions=[partition] if partition else None)
-        if not storing.step_context.instance.fetch_materializations(made, limit=1).records:
+        query = dg.AssetRecordsFilter(storing.asset_key, asset_partitions=[partition] if partition else None)
+        if not storing.step_context.instance.fetch_materializations(query, limit=1).records:
             return None
         name = storing.asset_key.to_user_string()
         raise _unknown(
             f"{type(manager).__name__} cannot load the version before, so nobody can tell which columns its table has"
             f" ({_in_short(exc)}). If that version is gone for good, run `dagster asset wipe {name}`"
         ) from exc
-    columns = getattr(found, "columns", None)
+    columns = getattr(table, "columns", None)
     return None if columns is None else KeptTable("", tuple(map(str, columns)))
 
 
@@ -232,45 +233,45 @@ def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | Non
     name = f"{table.schema}.{table.table}"
     try:
         with client.connect(storing, table) as connection:
-            if not any(hasattr(connection, each) for each in _ASKED_BY):
+            if not any(hasattr(connection, method) for method in _QUERY_METHODS):
                 # A format such as Delta or Iceberg: it replaces a version at once, and knows columns by their names.
                 return None
-            columns, _ = _asked(connection, f"{client.get_select_statement(table)} WHERE 1 = 0")
+            columns, _ = _run_query(connection, f"{client.get_select_statement(table)} WHERE 1 = 0")
             return KeptTable(name, tuple(columns))
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
         # The error itself would keep its connection open, and with it DuckDB's file locked.
-        said = _in_short(exc)
-    listed = _in_catalogue(client, storing, table)
+        error = _in_short(exc)
+    listed = _nullable_by_column(client, storing, table)
     if listed is not None and not listed:
         return None
     what = "it cannot be read" if listed else "its database does not say whether the table exists"
-    raise _unknown(f"nobody can tell which columns the table {name} has: {what} ({said})")
+    raise _unknown(f"nobody can tell which columns the table {name} has: {what} ({error})")
 
 
-def _in_catalogue(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
+def _nullable_by_column(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
     """By column of a table: whether it takes missing values. Empty if there is no such table; None if nobody says."""
-    names = {each: str(getattr(table, each)).replace("'", "''") for each in ("database", "schema", "table")}
+    names = {part: str(getattr(table, part)).replace("'", "''") for part in ("database", "schema", "table")}
     for place in _CATALOGUES:
         # An error ends the transaction of some databases, so each question has a connection of its own.
         with contextlib.suppress(Exception), client.connect(storing, table) as connection:
             client.ensure_schema_exists(storing, table, connection)
             question = f"SELECT column_name, is_nullable FROM {place.format(**names)}"  # noqa: S608  # escaped names
-            _, rows = _asked(connection, question)
+            _, rows = _run_query(connection, question)
             return {str(column): str(optional).upper() == "YES" for column, optional in rows}
     return None
 
 
-def _asked(connection: Any, question: str) -> tuple[list[str], list[tuple[Any, ...]]]:
+def _run_query(connection: Any, question: str) -> tuple[list[str], list[tuple[Any, ...]]]:
     """The names of the columns and the rows of an answer, whichever library the connection is of."""
     if hasattr(connection, "exec_driver_sql"):
-        said = connection.exec_driver_sql(question)
-        return list(said.keys()), list(said)
+        rows = connection.exec_driver_sql(question)
+        return list(rows.keys()), list(rows)
     if hasattr(connection, "execute") or hasattr(connection, "cursor"):
         cursor = connection if hasattr(connection, "execute") else connection.cursor()
         cursor = cursor.execute(question) or cursor
-        return [str(each[0]) for each in cursor.description], cursor.fetchall()
-    said = connection.query(question).result()
-    return [each.name for each in said.schema], [tuple(each.values()) for each in said]
+        return [str(column[0]) for column in cursor.description], cursor.fetchall()
+    rows = connection.query(question).result()
+    return [column.name for column in rows.schema], [tuple(row.values()) for row in rows]
 
 
 def _unknown(message: str) -> UnwritableError:
@@ -334,18 +335,18 @@ class _TransactionalClient:
                 self._begun = None
 
     def delete_table_slice(self, context: Any, table: Any, connection: Any) -> None:
-        self._begun = connection if _begins(connection) else None
+        self._begun = connection if _begin_transaction(connection) else None
         self._client.delete_table_slice(context, table, connection)
         if self._begun is not None:
             try:
-                _asked(connection, "SELECT 1")
+                _run_query(connection, "SELECT 1")
             except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has failed
                 # The client has passed over an error, because there is no table yet. Nothing was deleted.
                 connection.rollback()
                 self._begun = None
 
 
-def _begins(connection: Any) -> bool:
+def _begin_transaction(connection: Any) -> bool:
     """Begin a transaction, if the connection has none of its own."""
     if hasattr(connection, "exec_driver_sql") or not hasattr(connection, "rollback"):
         return False
@@ -358,8 +359,8 @@ def _begins(connection: Any) -> bool:
 
 def folder_of_values(manager: object) -> str:
     """The folder or bucket of an IO manager that keeps each value in a file; empty for other IO managers."""
-    own: Any = manager
-    return str(own._base_path) if isinstance(manager, UPathIOManager) else ""
+    untyped: Any = manager
+    return str(untyped._base_path) if isinstance(manager, UPathIOManager) else ""
 
 
 def place_of_output(context: StepExecutionContext, output_name: str, manager: object) -> str:
@@ -367,13 +368,13 @@ def place_of_output(context: StepExecutionContext, output_name: str, manager: ob
 
     It tells whether a preview would write where production's data are.
     """
-    own: Any = manager
+    untyped: Any = manager
     where: list[Any]
     if isinstance(manager, UPathIOManager):
         where = [folder_of_values(manager)]
     elif isinstance(manager, DbIOManager):
         storing = storing_context(context, output_name, None)
-        table = own._get_table_slice(storing, storing)
+        table = untyped._get_table_slice(storing, storing)
         config: Any = storing.resource_config or {}
         where = [*(config.get(name) for name in _SERVER), table.database, table.schema, table.table]
     else:
@@ -384,11 +385,11 @@ def place_of_output(context: StepExecutionContext, output_name: str, manager: ob
 
 def newest_value(context: StepExecutionContext, key: dg.AssetKey, name: str, without: str) -> object:
     """A value in the metadata of the newest materialization that has it, and has nothing under `without`; else None."""
-    found = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
-    for record in found.records:
-        made = record.asset_materialization
-        if made is not None and name in made.metadata and without not in made.metadata:
-            return made.metadata[name].value
+    newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
+    for record in newest.records:
+        event = record.asset_materialization
+        if event is not None and name in event.metadata and without not in event.metadata:
+            return event.metadata[name].value
     return None
 
 
@@ -488,12 +489,12 @@ def loaded_by_other_ops(
                 resource_config=context.run_config.get("resources"),
             )
 
-    own = set(named_inputs(context, loaded=True))
+    loaded_here = set(named_inputs(context, loaded=True))
     for name, key in assets.keys_by_input_name.items():
         node: Any = assets.node_def
         inner = name
         while isinstance(node, dg.GraphDefinition):
             target = node.get_input_mapping(inner).maps_to
             node, inner = node.node_named(target.node_name).definition, target.input_name
-        if key not in own and not node.input_def_named(inner).dagster_type.is_nothing:
+        if key not in loaded_here and not node.input_def_named(inner).dagster_type.is_nothing:
             yield key, partial(load, key, node.input_def_named(inner))

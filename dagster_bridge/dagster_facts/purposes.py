@@ -51,33 +51,33 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
     Raises:
         ConfigError: a function makes assets for different purposes, or a purpose is not a text.
     """
-    found: dict[str, str] = {}
+    by_asset: dict[str, str] = {}
     for assets in assets_defs_of(definitions):
         named: dict[str, list[str]] = {}
-        for where, purpose in _named(assets):
+        for where, purpose in _declared_purposes(assets):
             named.setdefault(purpose, []).append(where)
         if len(named) > 1:
-            said = "; ".join(
+            listing = "; ".join(
                 f"{purpose} in the {first_of(places)}" for purpose, places in sorted(named.items())
             )
             raise ConfigError(
-                f"{assets.node_def.name} materializes assets for different purposes ({said}): write a function for"
+                f"{assets.node_def.name} materializes assets for different purposes ({listing}): write a function for"
                 f" each purpose, or name the same in {PURPOSE_KEY}"
             )
         for purpose in named:
-            found |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
-    return Purposes(otherwise, found)
+            by_asset |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
+    return Purposes(otherwise, by_asset)
 
 
-def _named(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
+def _declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
     """The purposes that a function and its assets name, each with the place where it stands."""
     places: list[tuple[str, Mapping[str, Any]]] = [("tags of the op", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():
         places += [(f"metadata of {key.to_user_string()}", spec.metadata)]
         places += [(f"tags of {key.to_user_string()}", spec.tags)]
     for where, values in places:
-        said = values.get(PURPOSE_KEY)
-        purpose = said.value if isinstance(said, dg.TextMetadataValue) else said
+        entry = values.get(PURPOSE_KEY)
+        purpose = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
         if purpose is not None and (not isinstance(purpose, str) or not purpose):
             raise ConfigError(f"{PURPOSE_KEY} in the {where} is {purpose!r:.80}, not the name of a purpose")
         if purpose is not None:

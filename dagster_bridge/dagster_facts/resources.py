@@ -20,11 +20,11 @@ from comity.steps.engines.table import Table
 
 def with_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
     """A table whose connection opens the resource that it names, in a step or outside of any run."""
-    given: Any = table.connection
-    if isinstance(given, dg.ConfigurableResource):
+    source: Any = table.connection
+    if isinstance(source, dg.ConfigurableResource):
         # Its `EnvVar`s have no values yet.
-        return replace(table, connection=given.process_config_and_initialize_cm)
-    return replace(table, connection=partial(_resource, within, given)) if isinstance(given, str) else table
+        return replace(table, connection=source.process_config_and_initialize_cm)
+    return replace(table, connection=partial(_resource, within, source)) if isinstance(source, str) else table
 
 
 def table_behind(manager: Any, context: dg.InputContext) -> Table | None:
@@ -47,7 +47,9 @@ def _resource(within: Any, path: str) -> Generator[object]:
     with contextlib.ExitStack() as stack:
         if isinstance(within, dg.Definitions):
             own = {
-                name: each for assets in assets_defs_of(within) for name, each in assets.resource_defs.items()
+                name: value
+                for assets in assets_defs_of(within)
+                for name, value in assets.resource_defs.items()
             }
             built = _built(wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack)
         elif key in within.scoped_resources_builder.resource_instance_dict:
@@ -61,10 +63,10 @@ def _resource(within: Any, path: str) -> Generator[object]:
             options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
             built = _built(job.resource_defs, key, config, stack, **options)
         try:
-            found = reduce(getattr, attributes, getattr(built, key))
+            resource = reduce(getattr, attributes, getattr(built, key))
         except AttributeError as exc:
             raise ConfigError(f"the connection {path!r} is not found: {exc}") from exc
-        yield found
+        yield resource
 
 
 def _built(
@@ -78,5 +80,5 @@ def _built(
     if key not in definitions:
         raise ConfigError(f"the project has no resource {key!r}: it has {', '.join(sorted(definitions))}")
     needed = {name: definitions[name] for name in get_transitive_required_resource_keys({key}, definitions)}
-    config = {name: each for name, each in configured.items() if name in needed}
+    config = {name: settings for name, settings in configured.items() if name in needed}
     return stack.enter_context(dg.build_resources(needed, resource_config=config, **options))

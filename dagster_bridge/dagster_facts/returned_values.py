@@ -26,7 +26,7 @@ _LITERALS: Final[dict[type, type]] = {
     ast.Dict: dict,
     ast.DictComp: dict,
 }
-_BESIDE: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
+_NO_OUTPUTS: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
 """Results that belong to no output of an asset."""
 _OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
 _WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
@@ -71,8 +71,8 @@ class Origin:
         kinds = _Source(self, _source_of(getattr(function, "__code__", None))).kinds()
         if object not in kinds:
             return min(kinds - {NoneType}, key=str, default=NoneType)
-        said = str(getattr(function, "__annotations__", {}).get("return"))
-        is_result = _WITHOUT_TYPE.search(said) is not None and "Output" not in said
+        annotation = str(getattr(function, "__annotations__", {}).get("return"))
+        is_result = _WITHOUT_TYPE.search(annotation) is not None and "Output" not in annotation
         return NoneType if is_result and not re.search(r"\bvalue\s*=", _source_of(function)) else object
 
 
@@ -107,16 +107,16 @@ class _Source:
         self._origin = origin
         self._uses_pipes = "pipes" in text.lower()
         self._nodes: list[ast.AST] = []
-        self._given: set[str] = set()
+        self._assigned_elsewhere: set[str] = set()
         with contextlib.suppress(SyntaxError, IndexError):
             first: Any = ast.parse(f"if 1:\n{text}" if text[0].isspace() else text).body[0]
             first = first.body[0] if isinstance(first, ast.If) else first
             if isinstance(first, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 self._nodes += first.body
                 # A function within this one may assign to its names, too.
-                self._given = {each.arg for each in ast.walk(first) if isinstance(each, ast.arg)}
-                shared = (each for each in ast.walk(first) if isinstance(each, (ast.Nonlocal, ast.Global)))
-                self._given.update(name for each in shared for name in each.names)
+                self._assigned_elsewhere = {part.arg for part in ast.walk(first) if isinstance(part, ast.arg)}
+                shared = (part for part in ast.walk(first) if isinstance(part, (ast.Nonlocal, ast.Global)))
+                self._assigned_elsewhere.update(name for part in shared for name in part.names)
         for node in self._nodes:
             self._nodes += () if isinstance(node, _SCOPES) else ast.iter_child_nodes(node)
 
@@ -124,52 +124,52 @@ class _Source:
         """The classes of the values that the output may get. `object` stands for any class."""
         if not self._nodes:
             return {object}
-        ends = (each for each in self._nodes if isinstance(each, (ast.Return, ast.Yield, ast.YieldFrom)))
-        return {kind for each in ends for kind in self._kinds(each.value, frozenset())}
+        ends = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
+        return {kind for end in ends for kind in self._kinds(end.value, frozenset())}
 
     def _kinds(self, node: ast.expr | None, followed: frozenset[str]) -> set[type]:
         if node is None or isinstance(node, ast.Constant):
             return {NoneType if node is None else type(node.value)}
         if isinstance(node, ast.Tuple):
-            return {kind for each in node.elts for kind in self._kinds(each, followed)}
+            return {kind for element in node.elts for kind in self._kinds(element, followed)}
         if isinstance(node, ast.Call):
             return self._of_call(node, followed)
-        if isinstance(node, ast.Name) and node.id not in followed | self._given:
+        if isinstance(node, ast.Name) and node.id not in followed | self._assigned_elsewhere:
             values = self._assigned(node.id)
-            return {kind for each in values for kind in self._kinds(each, followed | {node.id})} or {object}
+            return {kind for value in values for kind in self._kinds(value, followed | {node.id})} or {object}
         # A list may hold the results that a generator yields.
-        is_yielded = any(isinstance(each, ast.YieldFrom) for each in self._nodes)
+        is_yielded = any(isinstance(part, ast.YieldFrom) for part in self._nodes)
         return {object if is_yielded else _LITERALS.get(type(node), object)}
 
     def _assigned(self, name: str) -> list[ast.expr]:
         """The values of a local name; none if it also gets values in other ways than by a plain assignment."""
         stores = [
-            each
-            for each in self._nodes
-            if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store)
+            node
+            for node in self._nodes
+            if isinstance(node, ast.Name) and node.id == name and isinstance(node.ctx, ast.Store)
         ]
         values = [
-            each.value for each in self._nodes if isinstance(each, ast.Assign) and each.targets[0] in stores
+            node.value for node in self._nodes if isinstance(node, ast.Assign) and node.targets[0] in stores
         ]
         return values if len(values) == len(stores) else []
 
     def _of_call(self, call: ast.Call, followed: frozenset[str]) -> set[type]:
         name = getattr(call.func, "attr", getattr(call.func, "id", ""))
-        given = {each.arg: each.value for each in call.keywords}
-        if name in _BESIDE:
+        args = {keyword.arg: keyword.value for keyword in call.keywords}
+        if name in _NO_OUTPUTS:
             return set()
         if name in _OF_PIPES and self._uses_pipes:
             return {NoneType}
         if name == Query.__name__:
             return {Query}
         if name == "Output":
-            given |= dict(zip(("value", "output_name"), call.args, strict=False))
-            named, own = given.get("output_name"), self._origin.output.name
+            args |= dict(zip(("value", "output_name"), call.args, strict=False))
+            named, expected = args.get("output_name"), self._origin.output.name
         elif name == "MaterializeResult" and not call.args:
-            named, own = given.get("asset_key"), self._origin.key.to_user_string()
-            given.setdefault("value", ast.Constant(None))
+            named, expected = args.get("asset_key"), self._origin.key.to_user_string()
+            args.setdefault("value", ast.Constant(None))
         else:
             return {object}
-        if isinstance(named, ast.Constant) and named.value not in (own, None):
+        if isinstance(named, ast.Constant) and named.value not in (expected, None):
             return set()
-        return self._kinds(given["value"], followed) if "value" in given and None not in given else {object}
+        return self._kinds(args["value"], followed) if "value" in args and None not in args else {object}

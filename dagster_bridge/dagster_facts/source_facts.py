@@ -34,21 +34,21 @@ def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
         for assets in assets_defs_of(definitions):
             source = cache(partial(_source, code, assets))
             for spec in assets.specs:
-                own: Callable[[], Source] = source
+                of_asset: Callable[[], Source] = source
                 if DBT_ID in spec.metadata:
                     used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
-                    own = partial(_of_model, source, spec.metadata, used, read)
-                sources[asset_name(spec.key, spec.metadata)] = own
+                    of_asset = partial(_of_model, source, spec.metadata, used, read)
+                sources[asset_name(spec.key, spec.metadata)] = of_asset
     return sources
 
 
 def listed(sources: Mapping[str, Callable[[], Source]], assets: Iterable[str]) -> dict[str, Source]:
     """The sources of those assets that have one."""
-    found: dict[str, Source] = {}
+    by_asset: dict[str, Source] = {}
     for name in sorted(sources.keys() & assets):
         with contextlib.suppress(ConfigError):
-            found[name] = sources[name]()
-    return found
+            by_asset[name] = sources[name]()
+    return by_asset
 
 
 def _dbt_project(folder: str) -> DbtSources:
@@ -70,7 +70,7 @@ def _of_model(
     """
     manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
     holders = (metadata.get("dagster_dbt/project"), *resources)
-    folders = filter(None, (getattr(each, "project_dir", None) for each in holders))
+    folders = filter(None, (getattr(holder, "project_dir", None) for holder in holders))
     for project in map(read, map(str, folders)) if model in manifest.get("nodes", ()) else ():
         is_its = project.name == manifest["metadata"].get("project_name")
         if is_its and (lists := project.of_node(manifest, model)):
@@ -80,7 +80,7 @@ def _of_model(
 
 def _source(code: Code, assets: dg.AssetsDefinition) -> Source:
     functions = [inspect.unwrap(function_of(op)) for op in assets.node_def.iterate_op_defs()]
-    known = [each.__code__ for each in functions if inspect.isfunction(each)]
-    named = [(each.co_filename, each.co_qualname) for each in known]
+    known = [function.__code__ for function in functions if inspect.isfunction(function)]
+    named = [(body.co_filename, body.co_qualname) for body in known]
     # A graph is more than its ops, even if it has only one.
     return code.made_by(named if isinstance(assets.node_def, dg.OpDefinition) else [*named, ("", "")])

@@ -53,7 +53,7 @@ class StepFacts:
 
     @property
     def read(self) -> frozenset[str]:
-        return frozenset(each.asset for each in self.form.inputs)
+        return frozenset(step_input.asset for step_input in self.form.inputs)
 
 
 def step_facts(
@@ -68,15 +68,15 @@ def step_facts(
         ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
     """
     public = dg.OpExecutionContext(context)
-    made = _made(context)
+    keys = _made(context)
     partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
     graph = context.job_def.asset_layer.asset_graph
-    where, read = f"step {context.step.key}", _read(context, made)
+    where, read = f"step {context.step.key}", _read(context, keys)
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = resumed_runs(context.instance, context.dagster_run)
-    outputs = list(outputs_made(where, graph, made, partitions, stores, unseen))
-    inputs = inputs_read(where, graph, context.instance, made, read, partitions)
+    outputs = list(outputs_made(where, graph, keys, partitions, stores, unseen))
+    inputs = inputs_read(where, graph, context.instance, keys, read, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
     form = StepForm(
         orchestrator="dagster",
@@ -93,38 +93,40 @@ def step_facts(
         continues=continued_run(context.dagster_run),
         resumes=list(resumes),
         configuration=configuration_of(context.dagster_run),
-        goes_on=list(_goes_on(context, resumes)),
+        goes_on=list(_runs_that_began_graph(context, resumes)),
         # dbt can leave models out.
-        together=not any(DBT_ID in graph.get(key).metadata for key in made),
+        together=not any(DBT_ID in graph.get(key).metadata for key in keys),
     )
     return StepFacts(
         form,
-        origins=names_concerned(graph, made, read)[1],
+        origins=names_concerned(graph, keys, read)[1],
         run_assets=tuple(sorted(name_in(context, key) for key in selected)),
     )
 
 
 def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
     """As `names_concerned`, for a step."""
-    made = _made(context)
-    return names_concerned(context.job_def.asset_layer.asset_graph, made, _read(context, made))
+    keys = _made(context)
+    return names_concerned(context.job_def.asset_layer.asset_graph, keys, _read(context, keys))
 
 
-def _goes_on(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
+def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
     """The runs in which the graph of a step was begun; empty if the step begins the graph anew."""
     if context.node_handle.parent is None:
         return ()
     run, unit = context.dagster_run, context.node_handle.root.name
-    above = {key for each in context.step.step_inputs for key in each.dependency_keys}
+    above = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
     within = {key for key in above if key.partition(".")[0] == unit}
     if run.step_keys_to_execute is not None and not within.issubset(run.step_keys_to_execute):
         # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
         # with the same configuration count.
-        earlier = (context.instance.get_run_by_id(each) for each in resumes)
+        earlier = (context.instance.get_run_by_id(run_id) for run_id in resumes)
         same = (
-            each for each in earlier if each is not None and configuration_of(each) == configuration_of(run)
+            other
+            for other in earlier
+            if other is not None and configuration_of(other) == configuration_of(run)
         )
-        return (run.run_id, *(each.run_id for each in same))
+        return (run.run_id, *(other.run_id for other in same))
     return (run.run_id,) if within or context.previous_attempt_count == 0 else ()
 
 
@@ -147,8 +149,8 @@ def configuration_of(run: dg.DagsterRun) -> str:
     It covers the configuration of the whole run. Replacing runs and re-executions get the same configuration.
     """
     # Of a type that Dagster's own function does not say that it takes.
-    given: Any = run.run_config
-    return sha256(dg.serialize_value(given).encode()).hex() if given else ""
+    config: Any = run.run_config
+    return sha256(dg.serialize_value(config).encode()).hex() if config else ""
 
 
 def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
@@ -160,9 +162,9 @@ def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str,
     if root is None or parent is None:
         return ()
     group = instance.get_runs(dg.RunsFilter(tags={_ROOT_TAG: root}), limit=RESUMED_MAX)
-    above = (instance.get_run_by_id(each) for each in {root, parent})
-    earlier = [*group, *(each for each in above if each is not None)]
-    return tuple(sorted({each.run_id for each in earlier if each.is_finished} - {run.run_id}))
+    above = (instance.get_run_by_id(run_id) for run_id in {root, parent})
+    earlier = [*group, *(other for other in above if other is not None)]
+    return tuple(sorted({other.run_id for other in earlier if other.is_finished} - {run.run_id}))
 
 
 def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str, ...]:
@@ -175,10 +177,10 @@ def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str,
 
 def named_inputs(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
     """The assets of others that this very op names as inputs; with `loaded`, those that Dagster loads."""
-    own = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()
+    outputs = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()
     for step_input in context.step.step_inputs:
         key = input_key(context, step_input.name)
-        if key is None or key in own:
+        if key is None or key in outputs:
             continue
         if not loaded or not context.op_def.input_def_named(step_input.name).dagster_type.is_nothing:
             yield key
@@ -211,13 +213,13 @@ def _made(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     return tuple(sorted(assets_def.keys, key=lambda key: tuple(key.path)))
 
 
-def _read(context: StepExecutionContext, made: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+def _read(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """The asset keys that the unit reads: its inputs, and what its assets depend on."""
-    own = frozenset(made)
+    outputs = frozenset(keys)
     assets_def = context.assets_def
     read = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
     # A subset of a multi-asset names the inputs of the whole, and is given those that have values.
     read |= set(named_inputs(context, loaded=True))
     if assets_def is not None and not assets_def.is_materializable:
         read |= set(assets_def.keys)
-    return (read - own) | parents_read(context.job_def.asset_layer.asset_graph, own)
+    return (read - outputs) | parents_read(context.job_def.asset_layer.asset_graph, outputs)

@@ -103,6 +103,6 @@ class GovernedFilesIOManager(GovernedIOManager):
         if governed is None:
             return
         slot = Slot(tuple(asset.name.split("/")), partition)
-        given = self._store().copy_if_due(reader.client, governed.member, slot, version).given
-        if given is not None:
-            log.warning("Comity: %s", given.in_words())
+        wildcard = self._store().copy_if_due(reader.client, governed.member, slot, version).given
+        if wildcard is not None:
+            log.warning("Comity: %s", wildcard.in_words())

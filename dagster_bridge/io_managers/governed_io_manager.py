@@ -126,7 +126,7 @@ class Reader:
 
 
 @contextmanager
-def _before_work(key: dg.AssetKey) -> Generator[None]:
+def _refusing_store_errors(key: dg.AssetKey) -> Generator[None]:
     """Turn the errors of a store into the refusal of an asset."""
     name = "/".join(key.path)
     try:
@@ -195,9 +195,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Whether a value is kept in the store: a table, or tables by partition (see `BindsContent`)."""
         from comity.steps.tables.arrow import gives_table
 
-        several = _mapping(value)
-        if any(partitions) and several:
-            return all(self.are_tables(each, ()) for each in several.values())
+        tables = _mapping(value)
+        if any(partitions) and tables:
+            return all(self.are_tables(table, ()) for table in tables.values())
         return len(partitions) > 1 or gives_table(value) or isinstance(value, self._written_kind)
 
     def described(self, value: object) -> object:
@@ -232,13 +232,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             self.before_work(course, key, outputs)
 
     def _check_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
-        with _before_work(key):
+        with _refusing_store_errors(key):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             course.require_place(self._store(), slots)
 
     @as_failures()
     def _check_way(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
-        with _before_work(key):
+        with _refusing_store_errors(key):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             self._store().require_place(way, slots, outputs)
 
@@ -268,7 +268,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             pickled.write(context, obj)
             return
         try:
-            values = _values(context, name, obj, partitions)
+            values = _values_by_partition(context, name, obj, partitions)
             tables = {Slot(tuple(asset), partition): value for partition, value in values.items()}
             if judged is None:
                 self._store().write_ungoverned(tables)
@@ -296,8 +296,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         metadata = written_metadata(judged, written) | copies_metadata(judged, context, name, written)
         if len(written) > 1:
             # The records of all would be in the event of each.
-            own = {version.slot.partition: records_of([version]) for version in written}
-            say_of_partitions(context.step_context, context.asset_key, own)
+            records = {version.slot.partition: records_of([version]) for version in written}
+            say_of_partitions(context.step_context, context.asset_key, records)
         context.add_output_metadata(metadata)  # pyright: ignore[reportUnknownMemberType]
 
     @as_failures()
@@ -337,12 +337,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         store = self._store()
         asset = _input(store, context)
         (partition,) = partitions_in(context)
-        found = asset.find(partition)
-        if found.sealed is not None:
-            return MeasuredVersion(found.digest, found.size, found.media_type, seal=found.sealed[0].seal)
-        table: Any = store.parsed(found, partners=asset.partners)
+        stored = asset.find(partition)
+        if stored.sealed is not None:
+            return MeasuredVersion(stored.digest, stored.size, stored.media_type, seal=stored.sealed[0].seal)
+        table: Any = store.parsed(stored, partners=asset.partners)
         return MeasuredVersion(
-            found.digest, found.size, found.media_type, len(table), column_names(table), salted=found.salted
+            stored.digest,
+            stored.size,
+            stored.media_type,
+            len(table),
+            column_names(table),
+            salted=stored.salted,
         )
 
     def _store(self) -> Store:
@@ -377,24 +382,24 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if not reader.verifies(asset):
             instance = instance_of(context)
             pickled = PickledValues(instance).read(context) if instance is not None else {}
-        left = [each for each in partitions if each not in pickled]
+        left = [key for key in partitions if key not in pickled]
         tables = (
-            (each, store.parsed(found, partners=asset.partners))
-            for each, found in self._found_all(context, reader, asset, left)
+            (key, store.parsed(version, partners=asset.partners))
+            for key, version in self._find_versions(context, reader, asset, left)
         )
 
         def loaded(table: object) -> object:
             return kept_in_memory(table) if reader.step is not None and reader.step.has_sealed else table
 
         if len(partitions) > 1 and wanted.is_one:
-            several = {**pickled, **dict(tables)}
-            return loaded(wanted.joined([several[each] for each in partitions if each in several]))
-        values = {**pickled, **{each: loaded(wanted.table(table)) for each, table in tables}}
+            by_key = {**pickled, **dict(tables)}
+            return loaded(wanted.joined([by_key[key] for key in partitions if key in by_key]))
+        values = {**pickled, **{key: loaded(wanted.table(table)) for key, table in tables}}
         if len(partitions) > 1 or (wanted.by_partition and context.has_asset_partitions):
-            return {each: values[each] for each in partitions if each in values}
+            return {key: values[key] for key in partitions if key in values}
         return values.get(partitions[0])
 
-    def _found_all(
+    def _find_versions(
         self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]
     ) -> Iterator[tuple[str, StoredVersion[Any]]]:
         """The version of each partition, verified if the asset is governed."""
@@ -402,10 +407,12 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         for partition in partitions:
             try:
                 if reader.verifies(asset):
-                    found = reader.admitted(asset, partition, (context.definition_metadata or {}).get(KEY_OF))
-                    self._admitted(reader, asset, partition, found)
+                    version = reader.admitted(
+                        asset, partition, (context.definition_metadata or {}).get(KEY_OF)
+                    )
+                    self._admitted(reader, asset, partition, version)
                 else:
-                    found = asset.find(partition)
+                    version = asset.find(partition)
             except FileMissingError:
                 if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
                     raise
@@ -413,7 +420,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                     "Comity: %s is not there yet, and is left out.", words_of(asset.name, partition)
                 )
             else:
-                yield partition, found
+                yield partition, version
 
     def _reader(self, context: StepExecutionContext | None, asset: str) -> Reader:
         if context is not None:
@@ -471,7 +478,7 @@ def _mapping(value: object) -> Mapping[object, object]:
     return cast("Mapping[object, object]", value) if isinstance(value, Mapping) else {}
 
 
-def _values(
+def _values_by_partition(
     context: dg.OutputContext, name: str, obj: object, partitions: Sequence[str]
 ) -> Mapping[str, object]:
     """Map each partition to the value to write.

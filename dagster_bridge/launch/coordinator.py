@@ -186,30 +186,30 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             # Somebody has put their name to this run. Steps read the ticket from the tags, too. Dagster cannot remove a
             # tag, so the other parts of a longer ticket become empty.
             before = {key: "" for key in run.tags if is_ticket_tag(key)}
-            self._say(run, before | ticket_tags(base64.b64decode(standing.ticket)) | released_tags())
+            self._tag(run, before | ticket_tags(base64.b64decode(standing.ticket)) | released_tags())
         elif standing.standing == "withdrawn":
             self._end_withdrawn(launcher, run, standing)
         elif _is_to_be_launched(run, standing, since, now):
-            first = self._goes_first(run)
+            first = self._run_that_goes_first(run)
             message = f"run {first} goes first: it materializes the same assets under the same decision"
-            self._say(run, equal_run_tags(first, message) if first else released_tags())
+            self._tag(run, equal_run_tags(first, message) if first else released_tags())
         elif standing.standing != "unknown":
-            self._say(run, hold_tags(_decision(run, standing), since))
+            self._tag(run, hold_tags(_decision(run, standing), since))
 
-    def _say(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
+    def _tag(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
         """Write tags to a run if they change anything."""
         if any(run.tags.get(key) != value for key, value in tags.items()):
             self._instance.add_run_tags(run.run_id, dict(tags))
 
-    def _goes_first(self, run: dg.DagsterRun) -> str:
+    def _run_that_goes_first(self, run: dg.DagsterRun) -> str:
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
         intents = run.tags.get(INTENT)
         others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
         going = (
-            each.run_id
-            for each in others
-            if each.run_id != run.run_id
-            and (each.status != dg.DagsterRunStatus.QUEUED or each.tags.get(HOLD_TAG) != HELD)
+            other.run_id
+            for other in others
+            if other.run_id != run.run_id
+            and (other.status != dg.DagsterRunStatus.QUEUED or other.tags.get(HOLD_TAG) != HELD)
         )
         return next(going, "")
 
@@ -241,16 +241,16 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if age <= LAUNCH_S_MAX:
             return
         if run.tags.get(LAUNCH_TAG) != HANDED:
-            if self._is_as_read(run):
+            if self._is_unchanged(run):
                 message = "Comity: the launch of this run was interrupted; it begins again"
                 tell(self._instance, run, message, {}, type(self))
                 enqueue_again(self._instance, run)
-        elif _is_lost(launcher, run, age) and self._is_as_read(run):
+        elif _is_lost(launcher, run, age) and self._is_unchanged(run):
             message = "Comity: the run was launched, and no process of it has begun"
             # Dagster may start it again, as configured.
             self._instance.report_run_failed(run, message)
 
-    def _is_as_read(self, run: dg.DagsterRun) -> bool:
+    def _is_unchanged(self, run: dg.DagsterRun) -> bool:
         """Whether a run is unchanged since it was read. Meanwhile it may have been handed over or have begun."""
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
@@ -294,7 +294,7 @@ def _is_to_be_launched(run: dg.DagsterRun, standing: RunStanding, since: int, no
             return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= ASK_AGAIN_S_MIN
         case "waits":
             # The maker of an input may not have told this node about it. The node is asked again at the launch.
-            return any(not said.intent for said in standing.steps.values()) and _is_due(run, since, now)
+            return any(not step.intent for step in standing.steps.values()) and _is_due(run, since, now)
         case _:
             return _is_due(run, since, now)
 
@@ -309,7 +309,7 @@ def _decision(run: dg.DagsterRun, standing: RunStanding | None) -> Decision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
     if standing is not None and standing.steps:
         return Decision(
-            "hold", tuple(StepDecision(step, said) for step, said in sorted(standing.steps.items()))
+            "hold", tuple(StepDecision(step, answer) for step, answer in sorted(standing.steps.items()))
         )
-    said = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
-    return Decision("hold", causes=(said,))
+    cause = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
+    return Decision("hold", causes=(cause,))

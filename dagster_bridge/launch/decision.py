@@ -69,7 +69,7 @@ class Decision:
     def outcome(self) -> str:
         """The outcome in the words of a vote."""
         if self.word == "proceed" and any(
-            each.answer.outcome == "restrict" and not each.foreseen for each in self.said
+            step.answer.outcome == "restrict" and not step.foreseen for step in self.said
         ):
             return "restrict"
         words: Mapping[RunAction, str] = {
@@ -83,12 +83,12 @@ class Decision:
     def terms(self) -> list[TermForm]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
         deciding = _DECIDING[self.word]
-        said = sorted(self.said, key=lambda reply: reply.answer.outcome not in deciding)
-        return _each_once((*self.causes, *(cause for each in said for cause in each.answer.causes)))
+        steps = sorted(self.said, key=lambda reply: reply.answer.outcome not in deciding)
+        return _each_once((*self.causes, *(cause for step in steps for cause in step.answer.causes)))
 
     def needs(self) -> list[TermForm]:
         return _each_once(
-            need for each in self.said if each.answer.outcome in UNDECIDED for need in each.answer.needs
+            need for step in self.said if step.answer.outcome in UNDECIDED for need in step.answer.needs
         )
 
 
@@ -113,33 +113,33 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     nothing back, because results that are made meanwhile may lift it. If a step is permitted without some outputs, only
     because something is missing for them, these outputs are asked for separately.
     """
-    now = {unit.name: said for unit, said in zip(facts.now, answer.steps, strict=True)}
-    later = {unit.name: said for unit, said in zip(facts.later, answer.later, strict=True)}
-    said = tuple(
+    now = {unit.name: reply for unit, reply in zip(facts.now, answer.steps, strict=True)}
+    later = {unit.name: reply for unit, reply in zip(facts.later, answer.later, strict=True)}
+    steps = tuple(
         StepDecision(unit.name, now[unit.name] if unit.name in now else later[unit.name])
         for unit in facts.units
         if unit.name in now or unit.name in later
     )
-    if any(each.outcome in UNDECIDED for each in now.values()):
-        return Decision("hold", said, held_already=answer.held_already)
+    if any(reply.outcome in UNDECIDED for reply in now.values()):
+        return Decision("hold", steps, held_already=answer.held_already)
     everything = {slot for unit in facts.units for slot in unit.slots}
     permitted: set[Slot] = set()
     waiting: set[Slot] = set()
     for unit in facts.units:
         if unit.name in now:
-            permitted |= _permitted(unit, now[unit.name])
-            waiting |= {(_name(each.asset), each.partition) for each in now[unit.name].left_waiting}
+            permitted |= _permitted_slots(unit, now[unit.name])
+            waiting |= {(_name(output.asset), output.partition) for output in now[unit.name].left_waiting}
         else:
-            with_it = permitted if unit.inside <= permitted else waiting
-            with_it |= _foreseen(unit, later.get(unit.name), permitted | waiting)
+            group = permitted if unit.inside <= permitted else waiting
+            group |= _foreseen_slots(unit, later.get(unit.name), permitted | waiting)
     if everything <= permitted:
-        return Decision("proceed", said)
+        return Decision("proceed", steps)
     if not permitted:
-        return Decision("refuse", said)
-    return Decision("narrow", said, frozenset(permitted), frozenset(waiting))
+        return Decision("refuse", steps)
+    return Decision("narrow", steps, frozenset(permitted), frozenset(waiting))
 
 
-def _permitted(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
+def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
     if answer.outcome == "ungoverned":
         return unit.slots
     if answer.outcome not in PERMITTED:
@@ -150,7 +150,7 @@ def _permitted(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
     return unit.slots & listed
 
 
-def _foreseen(unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
+def _foreseen_slots(unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
     """The outputs of a later unit that are worth beginning: all or none.
 
     They are worth it if the unit's inputs can be made, and the unit is not refused already.
@@ -165,8 +165,8 @@ def _name(asset: str) -> str:
 
 
 def _each_once(terms: Iterable[TermForm]) -> list[TermForm]:
-    found: list[TermForm] = []
+    distinct: list[TermForm] = []
     for term in terms:
-        if term not in found:
-            found.append(term)
-    return found
+        if term not in distinct:
+            distinct.append(term)
+    return distinct

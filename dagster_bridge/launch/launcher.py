@@ -330,7 +330,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             with contextlib.suppress(ConfigError):
                 if not may_govern(self.place(), *assets_concerned(run, graph, self._instance)):
                     return PROCEED
-            return refused(TermForm("facts_invalid", message=_one_line(exc)))
+            return refused(TermForm("facts_invalid", message=_first_line(exc)))
         return PROCEED if facts is None else self._ask_for(run, gate, facts)
 
     def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> Decision:
@@ -375,8 +375,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             tags |= decided_tags(decision)
             self._tell(run, decision)
         self._instance.add_run_tags(run.run_id, tags)
-        again = self._instance.get_run_by_id(run.run_id)
-        self._inner.launch_run(LaunchRunContext(dagster_run=again or run, workspace=context.workspace))
+        current = self._instance.get_run_by_id(run.run_id)
+        self._inner.launch_run(LaunchRunContext(dagster_run=current or run, workspace=context.workspace))
 
     def _holds(self) -> bool:
         """Whether runs are held. Without Comity's queue, nothing would release them."""
@@ -422,12 +422,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._instance.report_run_canceled(run, message)
 
     def _refuse(self, run: dg.DagsterRun, decision: Decision) -> None:
-        if not any(each.intent for each in decision.said):
+        if not any(step.intent for step in decision.said):
             # `comity why` knows the causes only from here.
-            made = decision.facts.made if decision.facts is not None else ()
-            codes = [each.code for each in decision.terms()]
+            assets = decision.facts.made if decision.facts is not None else ()
+            codes = [term.code for term in decision.terms()]
             with contextlib.suppress(NodeError, ConfigError):
-                self.client().refused(RefusalForm(run.run_id, "", sorted(made), words_of(decision), codes))
+                self.client().refused(RefusalForm(run.run_id, "", sorted(assets), words_of(decision), codes))
         self._end(run, decision, words_of(decision))
 
     def _end(self, run: dg.DagsterRun, decision: Decision, message: str) -> None:
@@ -446,12 +446,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         waiting = parts_of(facts, decision.waiting)
         created = create_parts(self._instance, run, workspace, (*parts, *waiting))
         if not created:
-            apart = "" if (*parts, *waiting) else f". {ONLY_TOGETHER}"
-            self._end(run, decision, f"{words_of(decision)}{apart}")
+            advice = "" if (*parts, *waiting) else f". {ONLY_TOGETHER}"
+            self._end(run, decision, f"{words_of(decision)}{advice}")
             return
         links = {
-            f"comity/run_{number}": dg.MetadataValue.dagster_run(each)
-            for number, each in enumerate(created[:RUNS_NAMED_MAX])
+            f"comity/run_{number}": dg.MetadataValue.dagster_run(run_id)
+            for number, run_id in enumerate(created[:RUNS_NAMED_MAX])
         }
         self._instance.add_run_tags(
             run.run_id, over_tags(run.tags) | decided_tags(decision) | {NARROWED_TAG: runs_named(created)}
@@ -464,18 +464,18 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if known is not None and known.status == dg.DagsterRunStatus.NOT_STARTED:
                 self._instance.submit_run(run_id, workspace)
         self._instance.report_run_canceled(
-            run, f"{words_of(decision)}. {_who_goes_on(created[: len(parts)], created[len(parts) :])}"
+            run, f"{words_of(decision)}. {_name_new_runs(created[: len(parts)], created[len(parts) :])}"
         )
 
     def _tell(self, run: dg.DagsterRun, decision: Decision, more: Mapping[str, Any] | None = None) -> None:
         tell(self._instance, run, words_of(decision), table_of(decision) | dict(more or {}), type(self))
 
 
-def _who_goes_on(permitted: list[str], waiting: list[str]) -> str:
+def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
     """Name the runs that replace a narrowed run."""
-    said = [f"run {runs_named(permitted)} materializes the permitted assets"] if permitted else []
-    said += [f"run {runs_named(waiting)} has the assets that still wait"] if waiting else []
-    text = "; ".join(said)
+    clauses = [f"run {runs_named(permitted)} materializes the permitted assets"] if permitted else []
+    clauses += [f"run {runs_named(waiting)} has the assets that still wait"] if waiting else []
+    text = "; ".join(clauses)
     return text[:1].upper() + text[1:]
 
 
@@ -501,7 +501,9 @@ def _form_of(
         continues=continued_run(run),
         resumes=list(resumed_runs(instance, run)),
         configuration=configuration_of(run),
-        going=[each for each in going_runs(instance, {HOLD_TAG: RELEASED}, GOING_MAX) if each != run.run_id],
+        going=[
+            run_id for run_id in going_runs(instance, {HOLD_TAG: RELEASED}, GOING_MAX) if run_id != run.run_id
+        ],
         recurring=_is_recurring(run),
         holds=holds,
         wait_s=ASK_WAIT_S,
@@ -518,6 +520,6 @@ def _is_recurring(run: dg.DagsterRun) -> bool:
     return not by_hand and any(run.tags.get(tag) for tag in _RECURRING)
 
 
-def _one_line(exc: Exception) -> str:
+def _first_line(exc: Exception) -> str:
     """The first line of an error message."""
     return str(exc).strip().partition("\n")[0][:500]

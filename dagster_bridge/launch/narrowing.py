@@ -55,39 +55,41 @@ def parts_of(facts: LaunchFacts, slots: frozenset[Slot]) -> tuple[Part, ...]:
     are one part.
     """
     keys = {name: key for unit in facts.units for name, key in unit.keys.items()}
-    found: list[tuple[str, frozenset[dg.AssetKey]]] = []
+    selections: list[tuple[str, frozenset[dg.AssetKey]]] = []
     for partition in facts.partitions or ("",):
         wanted = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
-        found.append((partition, _whole_sets(wanted, facts.graph, frozenset(keys.values()))))
-    several = isinstance(partitions_among(facts.graph, keys.values()), dg.MultiPartitionsDefinition)
-    return tuple(_ranges(found, several=several))
+        selections.append((partition, _whole_sets(wanted, facts.graph, frozenset(keys.values()))))
+    has_dimensions = isinstance(partitions_among(facts.graph, keys.values()), dg.MultiPartitionsDefinition)
+    return tuple(_ranges(selections, has_dimensions=has_dimensions))
 
 
 def _whole_sets(
-    wanted: set[dg.AssetKey], graph: AssetGraph, made: frozenset[dg.AssetKey]
+    wanted: set[dg.AssetKey], graph: AssetGraph, in_run: frozenset[dg.AssetKey]
 ) -> frozenset[dg.AssetKey]:
-    return frozenset(key for key in wanted if graph.get(key).execution_set_asset_keys & made <= wanted)
+    return frozenset(key for key in wanted if graph.get(key).execution_set_asset_keys & in_run <= wanted)
 
 
-def _ranges(selections: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, several: bool) -> Iterator[Part]:
+def _ranges(
+    selections: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, has_dimensions: bool
+) -> Iterator[Part]:
     for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
-            ends = _products(partitions) if several else [(partitions[0], partitions[-1])]
+            ends = _products(partitions) if has_dimensions else [(partitions[0], partitions[-1])]
             yield from (Part(keys, first, last) for first, last in ends)
 
 
 def _products(partitions: Iterable[str]) -> list[tuple[str, str]]:
     """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
-    found: list[tuple[str, str]] = []
+    ranges: list[tuple[str, str]] = []
     before: list[str] = []
     for _, group in groupby(partitions, key=lambda partition: partition.partition("|")[0]):
         row = list(group)
-        others = [each.partition("|")[2] for each in row]
-        first = found.pop()[0] if others == before else row[0]
-        found.append((first, row[-1]))
+        others = [key.partition("|")[2] for key in row]
+        first = ranges.pop()[0] if others == before else row[0]
+        ranges.append((first, row[-1]))
         before = others
-    return found
+    return ranges
 
 
 def first_of(run: dg.DagsterRun) -> str:

@@ -66,20 +66,20 @@ def time_of(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> in
     """
     text = tags.get(tag, "")
     if text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX:
-        found = int(text)
+        seconds = int(text)
     else:
         try:
-            found = int(datetime.strptime(text, _TIME).replace(tzinfo=UTC).timestamp())
+            seconds = int(datetime.strptime(text, _TIME).replace(tzinfo=UTC).timestamp())
         except ValueError:
             return otherwise
-    return found if 0 <= found <= now + CLOCKS_DIFFER_S else otherwise
+    return seconds if 0 <= seconds <= now + CLOCKS_DIFFER_S else otherwise
 
 
 def hold_tags(decision: Decision, since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
     needs = [*_declined(decision), *(term.in_words() for term in decision.needs())]
     causes = decision.terms()
-    intents = sorted({each.intent for each in decision.said if _waits(each)})
+    intents = sorted({step.intent for step in decision.said if _waits(step)})
     return {
         HOLD_TAG: HELD,
         HELD_SINCE_TAG: time_text(since),
@@ -92,13 +92,13 @@ def hold_tags(decision: Decision, since: int) -> dict[str, str]:
 
 def _declined(decision: Decision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
-    said = [
-        f"{cause.in_words()} (change the request, or withdraw it: comity intent withdraw {each.intent})"
-        for each in decision.said
-        if isinstance(each.answer, StepAnswer) and _waits(each)
-        for cause in each.answer.declined
+    sentences = [
+        f"{cause.in_words()} (change the request, or withdraw it: comity intent withdraw {step.intent})"
+        for step in decision.said
+        if isinstance(step.answer, StepAnswer) and _waits(step)
+        for cause in step.answer.declined
     ]
-    return list(dict.fromkeys(said))
+    return list(dict.fromkeys(sentences))
 
 
 def released_tags() -> dict[str, str]:
@@ -124,11 +124,11 @@ def runs_named(runs: Sequence[str]) -> str:
 
 def decided_tags(decision: Decision) -> dict[str, str]:
     """Tags of a run whose decision is known."""
-    said = {OUTCOME: decision.outcome}
+    tags = {OUTCOME: decision.outcome}
     causes = decision.terms()
     if causes and decision.outcome in ("restrict", "refuse"):
-        said[REASON_TAG] = _cut(", ".join(dict.fromkeys(term.code for term in causes)))
-    return said
+        tags[REASON_TAG] = _cut(", ".join(dict.fromkeys(term.code for term in causes)))
+    return tags
 
 
 def words_of(decision: Decision) -> str:
@@ -152,7 +152,7 @@ def table_of(decision: Decision) -> Metadata:
         OUTCOME: dg.MetadataValue.text(decision.outcome),
         CAUSES: dg.MetadataValue.json(term_values(decision.terms())),
         NEEDS: dg.MetadataValue.json(term_values(decision.needs())),
-        INTENT: dg.MetadataValue.json({each.unit: each.intent for each in decision.said if each.intent}),
+        INTENT: dg.MetadataValue.json({step.unit: step.intent for step in decision.said if step.intent}),
     }
     for key, columns, rows in (
         (VOTES, ("step", "member", "vote"), list(_votes(decision.said))),

@@ -100,13 +100,13 @@ def partner_assets(
     dg.AssetSpec("named", group_name=group_name)
     published = _published(shared, place) if shared is not None else None
     if shared is not None and not published:
-        places = sorted({each.address for each in shared.locations.values()})
+        places = sorted({location.address for location in shared.locations.values()})
         log.warning(
             "nothing is published in %s: if a partner has published there, check the address",
             ", ".join(places),
         )
     try:
-        assets = _known(client, place, published)
+        assets = _known_to_node(client, place, published)
     except NodeUnreachableError:
         cached = _read_cache(place, CACHE_FILE, list[PartnerAsset])
         if cached is None:
@@ -115,7 +115,9 @@ def partner_assets(
     else:
         _write_cache(place, CACHE_FILE, assets)
     shown = (
-        [replace(row, columns=[]) for row in assets] if published is None else _lying_there(assets, published)
+        [replace(row, columns=[]) for row in assets]
+        if published is None
+        else _published_or_outdated(assets, published)
     )
     ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
     specs = (
@@ -147,8 +149,8 @@ def newest_of_partners(
         NodeError: the node gives no answer.
     """
     published = _published(exchange) if exchange is not None else None
-    assets = [row for row in _known(client, home, published) if not row.out_of_date]
-    return assets if published is None else _lying_there(assets, published)
+    assets = [row for row in _known_to_node(client, home, published) if not row.out_of_date]
+    return assets if published is None else _published_or_outdated(assets, published)
 
 
 def client_and_place(
@@ -163,15 +165,17 @@ def client_and_place(
     return client_of(place) if client is None else client, place
 
 
-def _known(client: NodeClient, home: NodePlace | None, published: _Published | None) -> list[PartnerAsset]:
+def _known_to_node(
+    client: NodeClient, home: NodePlace | None, published: _Published | None
+) -> list[PartnerAsset]:
     """The partner assets that the node knows, after it was shown the published assets that were new to it."""
     assets = client.partner_assets(out_of_date=True)
-    if published is not None and _show(client, home, published, assets):
+    if published is not None and _submit_new_sidecars(client, home, published, assets):
         assets = client.partner_assets(out_of_date=True)
     return assets
 
 
-def _lying_there(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
+def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
     """The published assets, and those that are out of date: definitions that name them have to load without a copy."""
     return [
         replace(row, columns=[]) if row.out_of_date else row
@@ -191,13 +195,13 @@ def _published(shared: SharedLocations, home: NodePlace | None = None) -> _Publi
     Raises:
         FileError: a store cannot be listed, and no listing is kept.
     """
-    found: dict[tuple[str, str], tuple[Exchange, str]] = {}
+    copies: dict[tuple[str, str], tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
         for name in _names_in(exchange, home):
             slot = slot_of_file(PurePosixPath(name), FORMATS)
             if slot is not None and len(slot[0]) > 1 and member in (EVERYBODY, slot[0][0]):
-                found["/".join(slot[0]), slot[1]] = exchange, name
-    return found
+                copies["/".join(slot[0]), slot[1]] = exchange, name
+    return copies
 
 
 def _names_in(exchange: Exchange, home: NodePlace | None) -> Iterable[str]:
@@ -214,7 +218,7 @@ def _names_in(exchange: Exchange, home: NodePlace | None) -> Iterable[str]:
     return names
 
 
-def _show(
+def _submit_new_sidecars(
     client: NodeClient,
     home: NodePlace | None,
     published: _Published,
@@ -225,9 +229,9 @@ def _show(
     Raises:
         NodeUnreachableError: the node does not answer.
     """
-    own = _own_member(home)
+    member = _own_member(home)
     held = {(row.asset, row.partition) for row in known}
-    unknown = [slot for slot in published if slot not in held and slot[0].partition("/")[0] != own]
+    unknown = [slot for slot in published if slot not in held and slot[0].partition("/")[0] != member]
     if len(unknown) > SHOWN_MAX:
         log.warning("%d published partitions are new; %d of them are looked at now", len(unknown), SHOWN_MAX)
     for asset, partition in unknown[:SHOWN_MAX]:
@@ -268,7 +272,7 @@ def _spec_if_possible(
 def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
     """The partitions that Dagster accepts, sorted by name. If there are too many, the newest are kept."""
     newest_first = sorted(rows, key=lambda row: (row.made_at, row.partition), reverse=True)
-    held: list[str] = []
+    accepted: list[str] = []
     for row in newest_first:
         if not row.partition:
             continue
@@ -282,10 +286,10 @@ def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
                 type(exc).__name__,
             )
             continue
-        held.append(row.partition)
-    if len(held) > PARTITIONS_MAX:
-        log.warning("%a has %d partitions; the newest %d are kept", asset, len(held), PARTITIONS_MAX)
-    return sorted(held[:PARTITIONS_MAX])
+        accepted.append(row.partition)
+    if len(accepted) > PARTITIONS_MAX:
+        log.warning("%a has %d partitions; the newest %d are kept", asset, len(accepted), PARTITIONS_MAX)
+    return sorted(accepted[:PARTITIONS_MAX])
 
 
 def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
@@ -328,8 +332,8 @@ def _read_cache(home: NodePlace | None, name: str, kind: type[T]) -> T | None:
     if not isinstance(home, Path):
         return None
     try:
-        found = read_file(home / name, CACHE_BYTES_MAX)
-        return msgspec.json.decode(found.data, type=kind) if found is not None else None
+        file = read_file(home / name, CACHE_BYTES_MAX)
+        return msgspec.json.decode(file.data, type=kind) if file is not None else None
     except (FileError, msgspec.DecodeError, RecursionError):
         return None
 

@@ -29,7 +29,7 @@ PARTITIONS_MAX: Final = 10_000
 VERSIONS_TAG: Final = "comity/partner_versions"
 """Tag of a run of `partner_sensor`: the versions that caused it. It proves nothing: the run verifies its inputs."""
 _NAMED_MAX: Final = 8
-_MET_DIGITS: Final = 8
+_DIGITS: Final = 8
 """Digits of a digest in the cursor, which has one for each partition."""
 
 _Versions = dict[str, str]
@@ -92,7 +92,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
             return dg.SkipReason(f"the node was not asked: {exc}")
         except FileError as exc:
             return dg.SkipReason(str(exc))
-        return _result(watched, rows, context.cursor)
+        return _run_requests(watched, rows, context.cursor)
 
     return dg.SensorDefinition(
         name=name,
@@ -105,48 +105,46 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     )
 
 
-def _result(
+def _run_requests(
     watched: Sequence[str], rows: Iterable[PartnerAsset], cursor: str | None
 ) -> dg.SensorResult | dg.SkipReason:
-    found = _newest(watched, rows)
-    missing = [asset for asset in watched if not found[asset]]
+    newest = _newest(watched, rows)
+    missing = [asset for asset in watched if not newest[asset]]
     if missing:
         more = f" and {len(missing) - _NAMED_MAX} more" if len(missing) > _NAMED_MAX else ""
         return dg.SkipReason(f"there is no version yet of {', '.join(missing[:_NAMED_MAX])}{more}")
-    met = _met(cursor)
-    now = _complete(found)
-    new = [
-        partition for partition in sorted(now) if met.get(partition) != _digest(now[partition])[:_MET_DIGITS]
-    ]
+    seen = _met(cursor)
+    now = _complete_partitions(newest)
+    new = [partition for partition in sorted(now) if seen.get(partition) != _digest(now[partition])[:_DIGITS]]
     if not new:
         return dg.SkipReason("no version is new")
     requests: list[dg.RunRequest] = []
     for partition in new[:REQUESTS_MAX]:
         digest = _digest(now[partition])
-        requests.append(_request(partition, now[partition], met.get(partition, ""), digest))
-        met[partition] = digest[:_MET_DIGITS]
+        requests.append(_request(partition, now[partition], seen.get(partition, ""), digest))
+        seen[partition] = digest[:_DIGITS]
     # Forget partitions that no longer exist.
-    kept = {partition: digest for partition, digest in met.items() if partition in now}
+    kept = {partition: digest for partition, digest in seen.items() if partition in now}
     return dg.SensorResult(run_requests=requests, cursor=_cursor(kept))
 
 
 def _newest(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, dict[str, str]]:
     """The newest actuation by partition, of each watched asset."""
-    found: dict[str, dict[str, str]] = {asset: {} for asset in watched}
+    newest: dict[str, dict[str, str]] = {asset: {} for asset in watched}
     for row in rows:
-        if row.asset in found:
-            found[row.asset][row.partition] = row.actuation
-    return found
+        if row.asset in newest:
+            newest[row.asset][row.partition] = row.actuation
+    return newest
 
 
-def _complete(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
+def _complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
     """The actuations of all watched assets, for each partition that all have."""
     partitions = {partition for versions in by_asset.values() for partition in versions}
     if any(partition for partition in partitions):
         partitions.discard("")
     complete: dict[str, tuple[str, ...]] = {}
     for partition in sorted(partitions)[:PARTITIONS_MAX]:
-        versions = [each.get(partition, each.get("", "")) for each in by_asset.values()]
+        versions = [newest.get(partition, newest.get("", "")) for newest in by_asset.values()]
         if all(versions):
             complete[partition] = tuple(versions)
     return complete
@@ -167,9 +165,9 @@ def _request(partition: str, versions: Sequence[str], before: str, digest: str) 
     )
 
 
-def _cursor(met: _Versions) -> str:
+def _cursor(seen: _Versions) -> str:
     """The versions that a look has seen, in 7 to 11 characters for each partition."""
-    data = msgspec.json.encode((list(met), "".join(met.values())))
+    data = msgspec.json.encode((list(seen), "".join(seen.values())))
     return base64.b85encode(zlib.compress(data)).decode()
 
 
@@ -179,12 +177,12 @@ def _met(cursor: str | None) -> _Versions:
         if not cursor or cursor.startswith("{"):
             # Earlier releases wrote whole digests, as JSON.
             whole = msgspec.json.decode((cursor or "{}").encode(), type=dict[str, str])
-            return {partition: digest[:_MET_DIGITS] for partition, digest in whole.items()}
+            return {partition: digest[:_DIGITS] for partition, digest in whole.items()}
         data = zlib.decompress(base64.b85decode(cursor))
         names, digests = msgspec.json.decode(data, type=tuple[list[str], str])
     except (ValueError, zlib.error, RecursionError):
         return {}
     return {
-        name: digests[at : at + _MET_DIGITS]
-        for name, at in zip(names, range(0, len(digests), _MET_DIGITS), strict=False)
+        name: digests[at : at + _DIGITS]
+        for name, at in zip(names, range(0, len(digests), _DIGITS), strict=False)
     }

@@ -40,7 +40,7 @@ class DeclaredTable:
         """Whether the data are in the table. A pattern may also match assets that return data frames."""
         origins = origins_in(self.node.assets_def) if self.node.is_materializable else ()
         making = next(
-            (each.in_engine(has_table=True) for each in origins if each.key == self.node.key), "itself"
+            (origin.in_engine(has_table=True) for origin in origins if origin.key == self.node.key), "itself"
         )
         if making == "unknown":
             with contextlib.suppress(EngineFailedError), self.opened() as (target, _):
@@ -63,7 +63,7 @@ class DeclaredTable:
         partition, subject = permitted.partition, subject_column(self.node.metadata)
         with self.opened(partition) as (target, belongs):
             others = (key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys())
-            found = look_after(
+            contents = look_after(
                 target, permitted, {partition: belongs}, subject, TableBefore(has_rows=False), others
             )
-            return found[partition]
+            return contents[partition]

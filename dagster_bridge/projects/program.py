@@ -113,18 +113,18 @@ def governed_project(
     Raises:
         ConfigError: there are no definitions, or they cannot be governed.
     """
-    definitions, found = loaded(**project, kept=_OWN_VARIABLES)
+    definitions, root = loaded(**project, kept=_OWN_VARIABLES)
     options = options_of(definitions)
     places: Mapping[str, object] = options.data if options is not None else {}
     # The project may be governed already, by a node that is not asked here.
     for op in ops_of(definitions):
         remove_gate(op)
     return govern(
-        for_trial(definitions, _manager(base, home), outside, (IO_MANAGER, TRIAL)),
+        for_trial(definitions, _trial_manager(base, home), outside, (IO_MANAGER, TRIAL)),
         data={pattern: place for pattern, place in places.items() if isinstance(place, Table)},
         home=home,
         purpose=purpose,
-        code_root=found,
+        code_root=root,
         unbound_reads="allow" if unbound == "allow" else "declared",
         unbound_writes="allow" if unbound == "allow" else "recorded",
     )
@@ -136,15 +136,15 @@ def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.De
     Raises:
         ProjectError: there are none.
     """
-    sys.path[:0] = [each for each in search if each not in sys.path]
+    sys.path[:0] = [folder for folder in search if folder not in sys.path]
     try:
-        found = _imported(file) if file else importlib.import_module(module)
+        imported = _imported(file) if file else importlib.import_module(module)
     except ModuleNotFoundError as exc:
         if not f"{module}.".startswith(f"{exc.name}."):
             raise
         advice = "name one that Python finds from here, or the file with the definitions"
         raise ProjectError(f"there is no module {exc.name}: {advice}") from None
-    return _definitions_of(found), code_root(Path(found.__file__ or file))
+    return _definitions_of(imported), code_root(Path(imported.__file__ or file))
 
 
 def _imported(file: str) -> ModuleType:
@@ -161,11 +161,11 @@ def _imported(file: str) -> ModuleType:
     spec = importlib.util.spec_from_file_location(path.stem, path)
     if spec is None or spec.loader is None:
         raise ProjectError(f"{file}: cannot be imported")
-    found = importlib.util.module_from_spec(spec)
+    module = importlib.util.module_from_spec(spec)
     # Before it is executed: classes and pickles look their module up by its name.
-    sys.modules[path.stem] = found
-    spec.loader.exec_module(found)
-    return found
+    sys.modules[path.stem] = module
+    spec.loader.exec_module(module)
+    return module
 
 
 def _nothing() -> dg.Definitions:
@@ -184,16 +184,16 @@ def _definitions_of(module: ModuleType) -> dg.Definitions:
     """
     values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
     lazy = [(name, value) for name, value in values if isinstance(value, _LAZY)]
-    found = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
-    if len(found) > 1:
-        named = ", ".join(sorted(name for name, _ in found))
+    candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
+    if len(candidates) > 1:
+        named = ", ".join(sorted(name for name, _ in candidates))
         raise ProjectError(f"{module.__name__} has several Definitions: {named}")
-    if found:
-        value = found[0][1]
-        made: object = value() if lazy and callable(value) else value
-        if not isinstance(made, dg.Definitions):
-            raise ProjectError(f"{found[0][0]} of {module.__name__} gives no Definitions")
-        return made
+    if candidates:
+        value = candidates[0][1]
+        definitions: object = value() if lazy and callable(value) else value
+        if not isinstance(definitions, dg.Definitions):
+            raise ProjectError(f"{candidates[0][0]} of {module.__name__} gives no Definitions")
+        return definitions
     # One of its types is unknown to Dagster itself.
     load_assets = cast("LoadAssets", dg.load_assets_from_modules)  # pyright: ignore[reportUnknownMemberType]
     assets = load_assets([module])
@@ -203,7 +203,7 @@ def _definitions_of(module: ModuleType) -> dg.Definitions:
     return dg.Definitions(assets, asset_checks=dg.load_asset_checks_from_modules([module]), jobs=jobs)
 
 
-def _manager(base: str, home: str) -> object:
+def _trial_manager(base: str, home: str) -> object:
     """The IO manager of a trial. It keeps any value, because nobody has chosen it for the project."""
     if any(Path(base).rglob(f"*{SIDECAR_ENDING}")):
         # An earlier release has kept tables in this folder.
@@ -222,7 +222,7 @@ def _tables(definitions: dg.Definitions) -> dict[str, Any]:
             with contextlib.suppress(Exception):
                 instance = opened.enter_context(dg.DagsterInstance.get())
         return {
-            "tables": [asdict(each) for each in tables_of(definitions, instance)],
+            "tables": [asdict(table) for table in tables_of(definitions, instance)],
             "read": sorted(
                 "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys
             ),
@@ -238,9 +238,9 @@ def described(definitions: dg.Definitions) -> dict[str, Any]:
     graph = definitions.resolve_asset_graph()
     assets = [
         {"asset": key.to_user_string(), "unbound": why, "stored_by": stored_by}
-        for each in graph.assets_defs
-        if each.is_materializable
-        for key, why, stored_by in _kept(each)
+        for function in graph.assets_defs
+        if function.is_materializable
+        for key, why, stored_by in _storage_notes(function)
     ]
     jobs = [job.name for job in definitions.resolve_all_job_defs() if not job.name.startswith("__")]
     read = {parent for key in graph.materializable_asset_keys for parent in graph.get(key).parent_keys}
@@ -253,7 +253,7 @@ def described(definitions: dg.Definitions) -> dict[str, Any]:
     }
 
 
-def _kept(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
+def _storage_notes(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, str, str]]:
     """Each asset of a definition, with the `unbound` and `stored_by` of `described`."""
     for name, key in assets.keys_by_output_name.items():
         output = assets.node_def.output_def_named(name)
@@ -283,11 +283,11 @@ def run_once(
         ProjectError: there is no such job, or nothing is selected.
     """
     with dg.DagsterInstance.get() as instance:
-        part = _wanted(definitions, job, select, partition, instance)
+        part = _part_to_run(definitions, job, select, partition, instance)
         result = part.job.execute_in_process(
             instance=instance, partition_key=partition or None, raise_on_error=False
         )
-        left = [_told([name], "left out", message=why) for name, why in sorted(part.left_out.items())]
+        left = [_outcome([name], "left out", message=why) for name, why in sorted(part.left_out.items())]
         return {
             "run": result.run_id,
             "job": job,
@@ -296,7 +296,7 @@ def run_once(
         }
 
 
-def _wanted(
+def _part_to_run(
     definitions: dg.Definitions, job: str, select: str, partition: str, instance: dg.DagsterInstance
 ) -> Part:
     """The part of a project that is to run.
@@ -306,7 +306,7 @@ def _wanted(
     """
     if not job:
         return part_of(definitions, select, partition, instance)
-    known = sorted(each.name for each in definitions.resolve_all_job_defs())
+    known = sorted(defined.name for defined in definitions.resolve_all_job_defs())
     if job not in known:
         shown = ", ".join(name for name in known if not name.startswith("__")) or "none"
         raise ProjectError(f"there is no job {job!r}; there are {shown}")
@@ -322,7 +322,7 @@ def _wanted(
 
 def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
     """List each asset's outcome in order of time, with the cause of each failed step; assets not begun come last."""
-    found: list[dict[str, Any]] = []
+    rows: list[dict[str, Any]] = []
     planned: dict[str, str] = {}
     why = ""
     for entry in logs:
@@ -332,19 +332,19 @@ def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
         if event.event_type_value == "ASSET_MATERIALIZATION_PLANNED" and event.asset_key is not None:
             planned[event.asset_key.to_user_string()] = event.step_key or ""
         elif event.event_type_value == "ASSET_MATERIALIZATION":
-            found.append(_made(event, entry.timestamp))
+            rows.append(_made(event, entry.timestamp))
         elif event.is_step_failure:
-            made = {name for each in found for name in each["assets"]}
-            found.append(_failed(event, {name: step for name, step in planned.items() if name not in made}))
-        elif event.is_job_failure and not any(each["step"] for each in found):
+            ended = {name for row in rows for name in row["assets"]}
+            rows.append(_failed(event, {name: step for name, step in planned.items() if name not in ended}))
+        elif event.is_job_failure and not any(row["step"] for row in rows):
             # No step has begun, for instance because a resource cannot be made.
             why = _words_of(event.job_failure_data.error)
-    told = {name for each in found for name in each["assets"]}
-    left = [name for name in planned if name not in told]
-    return found + ([_told(left, "not begun", message=why)] if left or why else [])
+    reported = {name for row in rows for name in row["assets"]}
+    left = [name for name in planned if name not in reported]
+    return rows + ([_outcome(left, "not begun", message=why)] if left or why else [])
 
 
-def _told(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
+def _outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
     blank: dict[str, Any] = {
         "step": "",
         "partition": "",
@@ -358,12 +358,12 @@ def _told(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
 
 
 def _made(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
-    made = event.step_materialization_data.materialization
-    values = {key: entry.value for key, entry in made.metadata.items()}
-    return _told(
-        [made.asset_key.to_user_string()],
+    version = event.step_materialization_data.materialization
+    values = {key: entry.value for key, entry in version.metadata.items()}
+    return _outcome(
+        [version.asset_key.to_user_string()],
         str(values.get("comity/outcome", "ungoverned")),
-        partition=made.partition or "",
+        partition=version.partition or "",
         bound=str(values.get(CONTENT, "")),
         intent=str(values.get("comity/intent", "")),
         at=at,
@@ -377,23 +377,23 @@ def _words_of(error: Any) -> str:
         error = error.cause
     if error is None:
         return ""
-    own = [frame for frame in error.stack if _is_own(frame.partition('"')[2].partition('"')[0])]
-    return "\n".join([error.message.strip(), *own[-1:]]).strip()
+    frames = [frame for frame in error.stack if _in_project(frame.partition('"')[2].partition('"')[0])]
+    return "\n".join([error.message.strip(), *frames[-1:]]).strip()
 
 
 def _failed(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
     failure = event.step_failure_data
-    said, error = failure.user_failure_data, failure.error
-    metadata: dict[str, Any] = {key: entry.value for key, entry in said.metadata.items()} if said else {}
+    raised, error = failure.user_failure_data, failure.error
+    metadata: dict[str, Any] = {key: entry.value for key, entry in raised.metadata.items()} if raised else {}
     terms = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
-    message = (said.description if said is not None else None) or _words_of(error)
-    return _told(
+    message = (raised.description if raised is not None else None) or _words_of(error)
+    return _outcome(
         [name for name, step in planned.items() if step == event.step_key],
         str(metadata.get("comity/outcome", "failed")),
         step=event.step_key or "",
         intent=str(metadata.get("comity/intent", "")),
         message=message,
-        causes=[str(each.get("code", "")) for each in terms],
+        causes=[str(term.get("code", "")) for term in terms],
     )
 
 
@@ -425,7 +425,7 @@ def _answers(
             return
         # Report a job or selection that cannot run before any node is asked.
         with dg.DagsterInstance.get() as instance:
-            selected = _wanted(definitions, instance=instance, **run).job.asset_layer.selected_asset_keys
+            selected = _part_to_run(definitions, instance=instance, **run).job.asset_layer.selected_asset_keys
         yield described(definitions) | {"selected": sorted(key.to_user_string() for key in selected)}
         asked.wait()
         yield run_once(definitions, **run)
@@ -450,19 +450,19 @@ def shown_traceback(exc: BaseException) -> list[str]:
 
     If Dagster has wrapped an error of the project, the error of the project is shown.
     """
-    frames = _own_frames(exc)
+    frames = _project_frames(exc)
     while not frames and exc.__cause__ is not None:
         exc = exc.__cause__
-        frames = _own_frames(exc)
+        frames = _project_frames(exc)
     lines = traceback.format_list(frames[-FRAMES_MAX:]) + traceback.format_exception_only(exc)
     return [line for text in lines for line in text.rstrip("\n").split("\n")]
 
 
-def _own_frames(exc: BaseException) -> list[traceback.FrameSummary]:
-    return [frame for frame in traceback.extract_tb(exc.__traceback__) if _is_own(frame.filename)]
+def _project_frames(exc: BaseException) -> list[traceback.FrameSummary]:
+    return [frame for frame in traceback.extract_tb(exc.__traceback__) if _in_project(frame.filename)]
 
 
-def _is_own(file: str) -> bool:
+def _in_project(file: str) -> bool:
     """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     others.append(str(Path(__file__).parents[2]) + os.sep)

@@ -63,13 +63,13 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
             left[key] = why
     checks: dict[dg.AssetCheckKey, str] = {}
     for function in _functions(graph, keys) if configuration_lacking(whole) else ():
-        own = set(function.check_keys)
+        its_checks = set(function.check_keys)
         why = configuration_lacking(
-            whole.get_subset(asset_selection=set(function.keys), asset_check_selection=own)
+            whole.get_subset(asset_selection=set(function.keys), asset_check_selection=its_checks)
         )
         if why:
             left |= dict.fromkeys((function.keys & keys) - set(left), why)
-            checks |= dict.fromkeys(() if function.keys else own, why)
+            checks |= dict.fromkeys(() if function.keys else its_checks, why)
     for key in sorted(left):
         below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
         for descendant in sorted(_together(graph, below) & keys - set(left)):
@@ -79,7 +79,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     if not rest:
         first = next(iter(named))
         raise ProjectError(f"--materialize {select!r}: nothing can be materialized; {first}: {named[first]}")
-    kept = {check for each in _functions(graph, rest) for check in _checks_with(each, rest)} - set(checks)
+    kept = {check for maker in _functions(graph, rest) for check in _checks_with(maker, rest)} - set(checks)
     named |= {
         f"check {check.name} of {check.asset_key.to_user_string()}": why for check, why in checks.items()
     }
@@ -97,11 +97,11 @@ def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefiniti
 
 def _checks_with(function: dg.AssetsDefinition, keys: set[dg.AssetKey]) -> set[dg.AssetCheckKey]:
     """The checks that a function makes in a run of these assets. Most functions make all of their checks, or none."""
-    own = set(function.check_keys)
-    of_keys = {check for check in own if check.asset_key in keys}
-    if function.can_subset or of_keys == own:
+    checks = set(function.check_keys)
+    of_keys = {check for check in checks if check.asset_key in keys}
+    if function.can_subset or of_keys == checks:
         return of_keys
-    return own if function.keys else set()
+    return checks if function.keys else set()
 
 
 def _resolved(selection: Any, graph: Any) -> set[dg.AssetKey]:
@@ -122,7 +122,7 @@ def add_partition(
 ) -> None:
     """Add a partition that none of these has to those that are dynamic: in a trial, no sensor has added any."""
     if (
-        all(partition_lacking(each, partition, instance) for each in partitions if each is not None)
+        all(partition_lacking(defined, partition, instance) for defined in partitions if defined is not None)
         and partition
     ):
         for definition in partitions:
@@ -171,12 +171,12 @@ def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
     Raises:
         ProjectError: there are none.
     """
-    found: set[dg.AssetKey] = set()
-    for text, some in selections_of(graph, select):
-        if not some & graph.materializable_asset_keys:
-            raise ProjectError(f"{text!r} selects no asset that the project materializes{_near(graph, text)}")
-        found |= some
-    return _together(graph, found & graph.materializable_asset_keys)
+    selected: set[dg.AssetKey] = set()
+    for text, keys in selections_of(graph, select):
+        if not keys & graph.materializable_asset_keys:
+            raise ProjectError(f"{text!r} selects no asset that the project materializes{_hint(graph, text)}")
+        selected |= keys
+    return _together(graph, selected & graph.materializable_asset_keys)
 
 
 def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKey]]]:
@@ -190,14 +190,14 @@ def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKe
         try:
             selection = _selection_of(text, names)
         except dg.DagsterError:
-            raise ProjectError(f"{text!r} is not a selection of assets{_near(graph, text)}") from None
+            raise ProjectError(f"{text!r} is not a selection of assets{_hint(graph, text)}") from None
         try:
-            some = _resolved(selection, graph)
+            keys = _resolved(selection, graph)
         except dg.DagsterError:
-            some = set[dg.AssetKey]()
-        if not some:
-            raise ProjectError(f"{text!r} selects no asset{_near(graph, text)}")
-        yield text, some
+            keys = set[dg.AssetKey]()
+        if not keys:
+            raise ProjectError(f"{text!r} selects no asset{_hint(graph, text)}")
+        yield text, keys
 
 
 def _selection_of(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelection:
@@ -209,13 +209,13 @@ def _selection_of(text: str, names: Mapping[str, dg.AssetKey]) -> dg.AssetSelect
             # Dagster calls a part of its own syntax new.
             warnings.simplefilter("ignore", dg.BetaWarning)
             return dg.AssetSelection.from_string(text)
-    one = dg.AssetSelection.assets(key)
-    found: dg.AssetSelection = one
+    asset = dg.AssetSelection.assets(key)
+    selection: dg.AssetSelection = asset
     if term["up"]:
-        found |= one.upstream(depth=_depth(term["up"]))
+        selection |= asset.upstream(depth=_depth(term["up"]))
     if term["down"]:
-        found |= one.downstream(depth=_depth(term["down"]))
-    return found
+        selection |= asset.downstream(depth=_depth(term["down"]))
+    return selection
 
 
 def _depth(sign: str) -> int | None:
@@ -223,7 +223,7 @@ def _depth(sign: str) -> int | None:
     return int(digits) if digits else None
 
 
-def _near(graph: Any, text: str) -> str:
+def _hint(graph: Any, text: str) -> str:
     """The names that a selection may have meant, to append to a sentence."""
     names = sorted(key.to_user_string() for key in graph.materializable_asset_keys)
     groups = sorted({f"group:{graph.get(key).group_name}" for key in graph.materializable_asset_keys})

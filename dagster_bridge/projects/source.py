@@ -68,7 +68,7 @@ class ProjectSource:
                     content, rows = loaded_as(target, belongs, kind)
                 return rows if wanted.admits(content) else None
         elif place is not None:
-            return _declared(place, wanted)
+            return _read_declared(place, wanted)
         if self._loader is None:
             instance = self._open.enter_context(project_instance())
             self._loader = self._open.enter_context(AssetLoader(self._graph, instance, _verified))
@@ -114,11 +114,11 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     return value if kept()[0] == content else None
 
 
-def _declared(place: DataPlace, wanted: WantedPartition) -> object | None:
+def _read_declared(place: DataPlace, wanted: WantedPartition) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
-    found = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
-    if not isinstance(found, str | Path):
-        content, value = loaded_content(found)
+    data = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
+    if not isinstance(data, str | Path):
+        content, value = loaded_content(data)
         return value if wanted.admits(content) else None
-    file = read_own(Path(str(found).replace("{partition}", wanted.partition)))
+    file = read_own(Path(str(data).replace("{partition}", wanted.partition)))
     return table_in(wanted.opened(file)) if file is not None and wanted.admits(file) else None

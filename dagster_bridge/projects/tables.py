@@ -79,7 +79,7 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
     Args:
         instance: knows the columns of tables that were made before.
     """
-    graph, found = definitions.resolve_asset_graph(), dict[str, MadeTable]()
+    graph, tables = definitions.resolve_asset_graph(), dict[str, MadeTable]()
     shared: Mapping[str, Any] = definitions.resources or {}
     for assets in assets_defs_of(definitions):
         code = _texts_of(assets)
@@ -87,25 +87,25 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
             node, path = graph.get(key), "/".join(key.path)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = assets.resource_defs.get(manager_key, shared.get(manager_key))
-            declared, complete = _declared(assets, output, node.metadata)
+            declared, complete = _declared_columns(assets, output, node.metadata)
             written = code[0] if len(assets.keys_by_output_name) == 1 else []
-            columns = (declared if complete else []) or written or _made_before(instance, key)
-            found[path] = MadeTable(
+            columns = (declared if complete else []) or written or _last_columns(instance, key)
+            tables[path] = MadeTable(
                 path,
                 node.group_name or "",
                 columns,
                 () if columns else sorted({*declared, *(_words_in_sql(node.metadata) or code[1])}),
                 published_by(getattr(manager, "publish", None) or (), path) is not None,
-                bool(getattr(said := node.metadata.get(EXTERNAL_EFFECT), "value", said)),
-                () if manager_key == IO_MANAGER else _described(manager_key, manager),
-                sorted("/".join(each.path) for each in node.parent_keys),
+                bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
+                () if manager_key == IO_MANAGER else _store_words(manager_key, manager),
+                sorted("/".join(parent.path) for parent in node.parent_keys),
                 bool(_words_in_sql(node.metadata)) or COLUMN_LINEAGE in node.metadata,
                 _gives_no_table(assets, output, node.metadata),
             )
-    return [found[path] for path in sorted(found)]
+    return [tables[path] for path in sorted(tables)]
 
 
-def _described(key: str, manager: object) -> list[str]:
+def _store_words(key: str, manager: object) -> list[str]:
     """The key and the class of an IO manager, and the settings that say where it writes."""
     fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
     places = [str(getattr(manager, name, "")) for name in fields if _PLACES.search(name)]
@@ -115,7 +115,7 @@ def _described(key: str, manager: object) -> list[str]:
 # Columns
 
 
-def _declared(
+def _declared_columns(
     assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]
 ) -> tuple[Sequence[str], bool]:
     """The columns that a definition declares, and whether these are all."""
@@ -123,7 +123,7 @@ def _declared(
     if DBT_ID in metadata:
         # dbt describes the columns that somebody wanted to explain. Only a contract names all.
         node = _dbt_node(metadata)
-        if node.get("resource_type") == "seed" and (header := _header(node)):
+        if node.get("resource_type") == "seed" and (header := _seed_columns(node)):
             return header, True
         contract: Any = node.get("config", {}).get("contract") or {}
         return columns, bool(contract.get("enforced"))
@@ -134,7 +134,7 @@ def _declared(
     return columns, True
 
 
-def _header(seed: Mapping[str, Any]) -> list[str]:
+def _seed_columns(seed: Mapping[str, Any]) -> list[str]:
     """The columns of a seed of dbt, from the first line of its file; empty if it cannot be read."""
     try:
         with Path(seed["root_path"], seed["original_file_path"]).open(
@@ -156,11 +156,11 @@ def _columns_in(*metadata: object) -> list[str]:
     return []
 
 
-def _made_before(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[str]:
+def _last_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[str]:
     """The columns of the newest version, if the IO manager has told them to Dagster."""
     event = instance.get_latest_materialization_event(key) if instance is not None else None
-    made = event.asset_materialization if event is not None else None
-    return _columns_in(*(made.metadata.get(name) for name in _COLUMNS)) if made is not None else []
+    newest = event.asset_materialization if event is not None else None
+    return _columns_in(*(newest.metadata.get(name) for name in _COLUMNS)) if newest is not None else []
 
 
 def _dbt_node(metadata: Mapping[str, Any]) -> Any:
@@ -191,7 +191,7 @@ def _gives_no_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[
 def _is_no_table(value: ast.expr | None) -> bool:
     match value:
         case ast.Call(func=ast.Attribute(attr="MaterializeResult") | ast.Name(id="MaterializeResult")):
-            return all(each.arg not in ("value", None) for each in value.keywords)
+            return all(keyword.arg not in ("value", None) for keyword in value.keywords)
         case _:
             return value is None or isinstance(value, ast.Constant | ast.JoinedStr)
 
@@ -217,24 +217,24 @@ def _texts_of(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
     texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
     several = any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Lambda) for node in nodes)
-    known = _returned(returned[0], nodes) if len(returned) == 1 and not several else []
+    known = _columns_of(returned[0], nodes) if len(returned) == 1 and not several else []
     return known, {text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text}
 
 
-def _returned(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
+def _columns_of(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
     """The columns of a table that the code writes out: `DataFrame({"a": ...})` or `table[["a", "b"]]`; else nothing."""
     match value:
         case ast.Name(id=name):
             uses = [node for node in nodes if isinstance(node, ast.Name) and node.id == name]
-            given = [node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses]
+            bound = [node.value for node in nodes if isinstance(node, ast.Assign) and node.targets[0] in uses]
             # With any other use, the table could have been changed.
-            return _returned(given[0], nodes) if len(given) == 1 and len(uses) == len(given) + 1 else []
+            return _columns_of(bound[0], nodes) if len(bound) == 1 and len(uses) == len(bound) + 1 else []
         case ast.Subscript(slice=ast.List(elts=columns)):
             return _names(columns)
         case ast.Call(func=ast.Attribute(value=table, attr=method)) if method in _SAME_COLUMNS:
-            return _returned(table, nodes)
-        case ast.Call(func=ast.Attribute(attr=made) | ast.Name(id=made)) if made in _TABLES:
-            named = [each.value for each in value.keywords if each.arg == "columns"]
+            return _columns_of(table, nodes)
+        case ast.Call(func=ast.Attribute(attr=called) | ast.Name(id=called)) if called in _TABLES:
+            named = [keyword.value for keyword in value.keywords if keyword.arg == "columns"]
             if named:
                 return _names(named[0].elts) if isinstance(named[0], ast.List) else []
             first = value.args[0] if value.args else None
@@ -245,5 +245,5 @@ def _returned(value: ast.expr, nodes: Collection[ast.AST]) -> list[str]:
 
 def _names(values: Sequence[ast.expr | None]) -> list[str]:
     """The texts of a list; nothing if one of its entries is something else."""
-    texts = [each.value for each in values if isinstance(each, ast.Constant) and isinstance(each.value, str)]
+    texts = [node.value for node in values if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     return texts if len(texts) == len(values) else []
