@@ -111,9 +111,9 @@ class _Verified(dict[bytes, Any]):
         self._read = read
 
     def __missing__(self, wanted: bytes) -> Any:
-        if (found := self.get(wanted)) is None:
+        if (record := self.get(wanted)) is None:
             raise KeyError(wanted)
-        return found
+        return record
 
     def __contains__(self, wanted: Any) -> bool:
         return self.get(wanted) is not None
@@ -141,27 +141,29 @@ class Findings:
 
         Suspensions that ended before the time `at` are left out.
         """
-        found = {
-            (each.said.header.at, each.said.id, each.target.id): each
+        findings = {
+            (finding.said.header.at, finding.said.id, finding.target.id): finding
             for record in records
             if record is not None
-            for each in (*self._on(record), *self._above(record.authority))
-            if each.what != "suspended" or each.said.body.until > at
+            for finding in (*self._on_record(record), *self._on_authority(record.authority))
+            if finding.what != "suspended" or finding.said.body.until > at
         }
-        return [found[key] for key in sorted(found)]
+        return [findings[key] for key in sorted(findings)]
 
     def is_revoked(self, record: Stored) -> bool:
         """Whether somebody who is entitled to it has revoked a record."""
-        return any(each.what == "revoked" for each in self._on(record))
+        return any(finding.what == "revoked" for finding in self._on_record(record))
 
     def code(self, votes: Iterable[Stored]) -> list[CountedStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
-        held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
+        held = _Verified(
+            lambda wanted: self._verified(record) if (record := self._past.find(wanted)) else None
+        )
         try:
-            different = {(each.body.ask, each.body.adverse): each for each in votes}.values()
+            different = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
             return counted_by(
-                case_of(held[each.id].as_a(Vote), held, self._past.governance(each.body.epoch))
-                for each in different
+                case_of(held[vote.id].as_a(Vote), held, self._past.governance(vote.body.epoch))
+                for vote in different
             )
         except (KeyError, DecodeError):
             return []
@@ -171,16 +173,20 @@ class Findings:
         ask = self._past.find(permit.ask) if self._past.recognises(permit.epoch) else None
         if ask is None:
             return
-        held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
+        held = _Verified(
+            lambda wanted: self._verified(record) if (record := self._past.find(wanted)) else None
+        )
         for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
             asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
             yield f"{row['name']} ({row['coalition'][:16]}) in {asset}: {signers}"
 
-    def _above(self, authority: bytes | None) -> list[Finding]:
+    def _on_authority(self, authority: bytes | None) -> list[Finding]:
         if authority is None:
             return []
         if authority not in self._of_authority:
-            self._of_authority[authority] = [f for link in self._chain(authority) for f in self._on(link)]
+            self._of_authority[authority] = [
+                f for link in self._chain(authority) for f in self._on_record(link)
+            ]
         return self._of_authority[authority]
 
     def _chain(self, authority: bytes | None) -> list[Stored]:
@@ -191,14 +197,14 @@ class Findings:
             authority = link.authority
         return links
 
-    def _on(self, record: Stored) -> list[Finding]:
+    def _on_record(self, record: Stored) -> list[Finding]:
         if not self._against(record.id):
             return []
         if record.id not in self._of_record:
-            self._of_record[record.id] = list(self._weighed(record))
+            self._of_record[record.id] = list(self._counting_objections(record))
         return self._of_record[record.id]
 
-    def _weighed(self, record: Stored) -> Iterator[Finding]:
+    def _counting_objections(self, record: Stored) -> Iterator[Finding]:
         for objection in self._against(record.id):
             adverse, target = self._verified(objection), self._verified(record)
             if adverse is None or target is None:
@@ -221,16 +227,18 @@ class Findings:
                     else what
                 )
                 if rules:
-                    yield Finding(objection, record, what, (objection.id, *(each.id for each in rules)))
+                    yield Finding(objection, record, what, (objection.id, *(rule.id for rule in rules)))
 
     def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[Stored]:
         """The taxonomy and policies of the newest epoch if a report counts under them; otherwise empty."""
         rules = self._past.newest_rules()
         for step in way_up(report, self._links):
-            back = (
-                self._verified(each) for each in self._against(step.id) if each.header.kind in TAKING_BACK
+            adverse = (
+                self._verified(record)
+                for record in self._against(step.id)
+                if record.header.kind in TAKING_BACK
             )
-            if any(each and takes_back(each, step, self._links, self._past.now) for each in back):
+            if any(record and takes_back(record, step, self._links, self._past.now) for record in adverse):
                 return []
         if not rules:
             return []

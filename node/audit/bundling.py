@@ -39,13 +39,13 @@ class Bundler:
         self._store, self._past, self._fetch = store, past, fetch
         self.unproved: set[bytes] = set()
         self.fetches = 0
-        stored = {each.signed().header.number: each for each in store.governance("epoch")}
+        stored = {epoch.signed().header.number: epoch for epoch in store.governance("epoch")}
         if not stored:
             raise StoreError("the store holds no epoch of this coalition: start the node once")
         self._epochs = [stored[number] for number in sorted(stored)]
-        commits = {each.id: each for each in store.governance("commit")}
+        commits = {commit.id: commit for commit in store.governance("commit")}
         states = chain(tuple(e.signed() for e in self._epochs), (c.signed() for c in commits.values()))
-        self._commits = {each.id: commits[each.id] for state in states for each in state.commits}
+        self._commits = {commit.id: commits[commit.id] for state in states for commit in state.commits}
         rules = sorted(store.governance("policy", "taxonomy"), key=lambda record: record.id)
         past.learn(self._epochs, (*rules, *self._commits.values()))
 
@@ -56,15 +56,15 @@ class Bundler:
 
     def _parts(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], RecordsById]]:
         try:
-            held, missing = self._close(targets)
+            held, missing = self._dependencies(targets)
             if unasked := sorted(missing - self.unproved):
                 self.fetches += 1
                 self._fetch(unasked)
-                held, missing = self._close(targets)
+                held, missing = self._dependencies(targets)
             if missing:
                 self.unproved |= missing
-                targets = self._whole(targets)
-                held, _ = self._close(targets)
+                targets = self._provable(targets)
+                held, _ = self._dependencies(targets)
         except _TooLongError:
             if len(targets) == 1:
                 self.unproved.update(targets)
@@ -75,7 +75,7 @@ class Bundler:
         if targets:
             yield targets, held
 
-    def _close(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
+    def _dependencies(self, targets: Iterable[bytes]) -> tuple[RecordsById, set[bytes]]:
         """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
         held, missing, size = RecordsById(), set[bytes](), 0
 
@@ -91,13 +91,13 @@ class Bundler:
                     raise _TooLongError
 
         add(targets)
-        used = {each.body.epoch for each in held.values() if each.header.kind == "vote"}
-        governing = [self._past.governing.get(each) for each in governing_bodies(self._past.epochs, used)]
+        used = {record.body.epoch for record in held.values() if record.header.kind == "vote"}
+        governing = [self._past.governing.get(key) for key in governing_bodies(self._past.epochs, used)]
         if None in governing:
             raise StoreError(
                 "the store lacks the taxonomy or a policy of an epoch: let the node reach a partner"
             )
-        add(each.id for each in governing if each is not None)
+        add(record.id for record in governing if record is not None)
         return held | self._commits, missing
 
     def _closure(self, targets: Iterable[bytes], skipped: Any) -> Iterator[tuple[bytes, Stored | None]]:
@@ -106,7 +106,7 @@ class Bundler:
             return cast("Any", closure)(targets, lambda i: None if i in unproved or i in skipped else find(i))  # type: ignore[no-any-return]
         return cast("Any", closure)(targets, find)  # type: ignore[no-any-return]
 
-    def _whole(self, targets: Iterable[bytes]) -> list[bytes]:
+    def _provable(self, targets: Iterable[bytes]) -> list[bytes]:
         """Those of the targets that lack no dependency. No record is looked at twice if it lacks none."""
         sound: set[bytes] = set()
         for target in targets:
@@ -118,14 +118,14 @@ class Bundler:
                 seen.add(record_id)
             else:
                 sound |= seen
-        return [each for each in targets if each not in self.unproved]
+        return [target for target in targets if target not in self.unproved]
 
     def encoded(self, targets: Iterable[bytes], held: RecordsById) -> bytes:
         """The bytes of a bundle. The fields are in the order of the canonical encoding."""
         return msgspec.msgpack.encode(
             {
                 "coalition": self._store.coalition,
-                "epochs": [each.encoded() for each in self._epochs],
+                "epochs": [epoch.encoded() for epoch in self._epochs],
                 "records": [held[i].encoded() for i in sorted(held)],
                 "targets": sorted(targets),
                 "v": 1,

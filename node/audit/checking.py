@@ -201,8 +201,8 @@ class _RowChecker:
         audit, matter = self.result.audit, self._matter(rows[0])
         today = matter.rows(self._past, self._findings)
         if audit.v == 1:
-            self._take(rows, rows_v1.rows_of(matter, self._past, self._findings))
-        left = today if audit.v == 1 else self._take(rows, today)
+            self._match_rows(rows, rows_v1.rows_of(matter, self._past, self._findings))
+        left = today if audit.v == 1 else self._match_rows(rows, today)
         of_asset: dict[str, list[Row]] = {}
         for row in rows:
             of_asset.setdefault(row.asset, []).append(row)
@@ -229,7 +229,7 @@ class _RowChecker:
             if not (is_policy and self.result.unproved):
                 raise wrong(f"the statement lists {path}, which does not follow from the records")
 
-    def _take(self, rows: list[Row], derived: list[Row]) -> list[Row]:
+    def _match_rows(self, rows: list[Row], derived: list[Row]) -> list[Row]:
         """Find each row among those that follow from the records. Returns the others."""
         expected: dict[tuple[str, str, str], list[Row]] = {}
         for expected_row in derived:

@@ -44,7 +44,7 @@ from comity.protocol.writing.toml_values import date_of
 
 
 def controls_among(records: Iterable[Stored], past: PastGovernance) -> list[Stored]:
-    return [each for each in records if is_control(each, past)]
+    return [record for record in records if is_control(record, past)]
 
 
 class Prunings:
@@ -57,17 +57,17 @@ class Prunings:
     """
 
     def __init__(self, controls: Sequence[Stored]) -> None:
-        said = [each.body.parameters for each in controls if each.body.claim == "pruned"]
-        upgrades = (number_in(each.body.parameters, "pruned") for each in controls)
-        self.before = max([0, *upgrades, *(number_in(each, "before") for each in said)])
-        counts = (number_in(each.body.parameters, "controls") - n for n, each in enumerate(controls))
+        prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
+        upgrades = (number_in(control.body.parameters, "pruned") for control in controls)
+        self.before = max([0, *upgrades, *(number_in(pruning, "before") for pruning in prunings)])
+        counts = (number_in(control.body.parameters, "controls") - n for n, control in enumerate(controls))
         gone = max([0, *counts])
         self.lacking = (
             f"A signed pruning shows that records are missing which may be changes of control: {gone}."
             if gone
             else ""
         )
-        self._left = sorted([number_in(each, "position"), number_in(each, "records")] for each in said)
+        self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
 
     def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
         """Count a missing record, in the order of the log. Returns whether a pruning covers it.
@@ -75,8 +75,8 @@ class Prunings:
         Args:
             is_named: whether a record that lies after all prunings is a finding here.
         """
-        reaching = [each for each in self._left if place < each[0]]
-        if covering := next((each for each in reaching if each[1]), None):
+        reaching = [pruning for pruning in self._left if place < pruning[0]]
+        if covering := next((pruning for pruning in reaching if pruning[1]), None):
             covering[1] -= 1
         elif reaching:
             coverage.add(
@@ -89,14 +89,14 @@ class Prunings:
         return covering is not None
 
 
-def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: OnProgress) -> Verdict:
+def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], progress: OnProgress) -> Verdict:
     """The verdict on a report with a log. Its files are those that were signed.
 
     Raises:
         DecodeError, VerificationError: a file of the log has not the form that the statement gives it.
     """
     reading = _Reading(folder, audit, roots)
-    told("checking the log", 0, 0)
+    progress("checking the log", 0, 0)
     reading.read_logs()
     reading.read_controls()
     if reading.verdict.logs:
@@ -104,11 +104,11 @@ def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: 
         reading.read_headers(rows)
         add_late(reading.verdict, folder, audit, reading.verdict.marks)
     confirm(reading.verdict, folder, audit)
-    found, said = reading.verdict.coverage, audit.coverage
-    missing = list(dict.fromkeys((*found.missing, *said.missing)))
-    unnamed = sum(max(each.missing_count - len(each.missing), 0) for each in (found, said))
+    derived, stated = reading.verdict.coverage, audit.coverage
+    missing = list(dict.fromkeys((*derived.missing, *stated.missing)))
+    unnamed = sum(max(part.missing_count - len(part.missing), 0) for part in (derived, stated))
     reading.verdict.coverage = msgspec.structs.replace(
-        said, missing=missing[:NAMED_MAX], missing_count=len(missing) + unnamed
+        stated, missing=missing[:NAMED_MAX], missing_count=len(missing) + unnamed
     )
     return reading.verdict
 
@@ -127,7 +127,7 @@ class _Reading:
             except (DecodeError, VerificationError) as exc:
                 self._add(f"The records of control do not verify: {exc}.")
                 continue
-            self._held.update(bundle.held | {each.id: each for each in bundle.epochs})
+            self._held.update(bundle.held | {epoch.id: epoch for epoch in bundle.epochs})
             self._past.learn(bundle.epochs, bundle.held.values())
         self.verdict.epochs = list(self._past.epochs.values())
         self.keys = Keys(audit.member, self._held.values(), self.stated.witnesses)
@@ -136,26 +136,26 @@ class _Reading:
         """Hash the ids of each log, and compare the roots with those that the node has signed."""
         for origin, size in self.stated.logs.items():
             notes = list(self.keys.read(self._folder, self.stated, origin))
-            signed = {each.checkpoint for each, _ in notes if each is not None}
+            signed = {note.checkpoint for note, _ in notes if note is not None}
             roots = roots_of(self._folder, self.stated, origin, [size, *(head.size for head in signed)])
             for place, record in ids_of(self._folder, self.stated, origin):
                 if (held := self._held.get(record)) and is_of_timeline(held.header.kind, held.header.subject):
                     self.verdict.records.setdefault(record, held)
                     if held.header.kind in ("epoch", "owner_policy"):
                         self._places.setdefault(record, place)
-            sound = {each for each in signed if roots[each.size] == each.root}
-            if any(each is None for each, _ in notes):
+            sound = {head for head in signed if roots[head.size] == head.root}
+            if any(note is None for note, _ in notes):
                 self._add(f"A checkpoint of the log {origin} lacks the signature of its key.")
-            if wrong := sorted(each.size for each in signed - sound):
+            if wrong := sorted(head.size for head in signed - sound):
                 self._add(
                     f"The log was changed: {origin} has {size} records, and they do not lead to the checkpoint"
                     f" of {wrong[0]} records that the node has signed."
                 )
             self.marks += (
-                mark for each, marks in notes if each and each.checkpoint in sound for mark in marks
+                mark for note, marks in notes if note and note.checkpoint in sound for mark in marks
             )
-            newest = max((each.size for each in sound), default=0)
-            node = next((each.certificate.node for each, _ in notes if each is not None), "")
+            newest = max((head.size for head in sound), default=0)
+            node = next((note.certificate.node for note, _ in notes if note is not None), "")
             self.verdict.logs.append(Log(origin, size, roots[size].hex(), newest, node))
             keys = {sha256(key_file_of(note)).hex() for note, _ in notes if note is not None}
             name = self.stated.file(origin, "vkey")
@@ -165,13 +165,13 @@ class _Reading:
     def read_controls(self) -> None:
         """Check that each log begins where its predecessor ends, and derive the timeline."""
         verdict, records = self.verdict, list(self.verdict.records.values())
-        said = (
-            each
-            for each in controls_among(self._held.values(), self._past)
-            if each.body.claim == "log_begins"
+        beginnings = (
+            control
+            for control in controls_among(self._held.values(), self._past)
+            if control.body.claim == "log_begins"
         )
-        begins = {each.body.parameters.get("log"): each for each in said}
-        named = (each.body.parameters.get(name) for each in begins.values() for name in ("log", "previous"))
+        begins = {begin.body.parameters.get("log"): begin for begin in beginnings}
+        named = (begin.body.parameters.get(name) for begin in begins.values() for name in ("log", "previous"))
         for origin in sorted(map(str, set(named) - {None, *self.stated.logs})):
             self._add(f"The node has signed that it kept the log {origin}, and that log is missing.")
         for earlier, log in zip([None, *verdict.logs], verdict.logs, strict=False):
@@ -182,7 +182,7 @@ class _Reading:
                 ended = [begin.body.parameters.get(name) for name in ("previous", "size", "root")]
                 if ended != [earlier.origin, earlier.size, earlier.root]:
                     self._add(f"The log {earlier.origin} is not the one that the next log says it continues.")
-        for first in (begins[each.origin] for each in verdict.logs[:1] if each.origin in begins):
+        for first in (begins[log.origin] for log in verdict.logs[:1] if log.origin in begins):
             if first.header.at >= self._before:
                 verdict.doubt(
                     f"The log began at {date_of(first.header.at)}, after the period.", "enforced", "whole"
@@ -202,7 +202,7 @@ class _Reading:
 
     def _read_two_histories(self) -> None:
         verdict = self.verdict
-        for proof in (one for one in self._held.values() if one.header.kind == "misbehaviour"):
+        for proof in (record for record in self._held.values() if record.header.kind == "misbehaviour"):
             if shown := with_two_histories(proof.body, self.keys.certificates):
                 verdict.two_histories.append(shown.checkpoint.origin)
                 text = f"{proof.header.named(proof.id)} proves two histories of the log {shown.checkpoint.origin}."
@@ -226,8 +226,8 @@ class _Reading:
             elif header is not None and (header.kind, header.member) == ("intent", self._audit.member):
                 latest = max(latest, header.at)
         for record, place in self._places.items():
-            lacked = (each.at for each in self.marks if each.place <= place and each.witness is None)
-            held = min((each.at for each in self.marks if each.place > place), default=0)
+            lacked = (mark.at for mark in self.marks if mark.place <= place and mark.witness is None)
+            held = min((mark.at for mark in self.marks if mark.place > place), default=0)
             yield record.hex(), Arrival(max([asked.get(place, 0), *lacked]), held)
 
     def _read_rows(self, rows: Iterable[Row], pruned: int) -> None:
@@ -283,15 +283,15 @@ class _Reading:
 def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]) -> None:
     """Add the records that state a time well before that of a mark which lacks them."""
     stated, ordered = audit.log or Stated(), sorted(marks, key=lambda mark: mark.place)
-    places, latest = [each.place for each in ordered], [0, *accumulate((each.at for each in ordered), max)]
-    controls = (each for each in verdict.records.values() if each.header.kind == "observation")
+    places, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]
+    controls = (record for record in verdict.records.values() if record.header.kind == "observation")
     keys = {
-        each.header.key
-        for each in controls
-        if each.body.claim == "log_begins" and each.member == audit.member
+        control.header.key
+        for control in controls
+        if control.body.claim == "log_begins" and control.member == audit.member
     }
 
-    def found() -> Iterator[tuple[bytes, int, bytes]]:
+    def late_rows() -> Iterator[tuple[bytes, int, bytes]]:
         for place, record, header in headers_of(folder, stated):
             absent = latest[bisect_right(places, place)]
             if header is not None and header.at < min(absent - LATE_S, audit.question.before):
@@ -299,7 +299,7 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
                 yield record, place, msgspec.json.encode(late)
 
     with scratch("CREATE TABLE late (id PRIMARY KEY, place, said)") as sets:
-        if sets.executemany("INSERT OR IGNORE INTO late VALUES (?, ?, ?)", found()).rowcount > 0:
+        if sets.executemany("INSERT OR IGNORE INTO late VALUES (?, ?, ?)", late_rows()).rowcount > 0:
             # A record that was pruned and fetched again is a leaf twice. Its first place counts.
             sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", ids_of(folder, stated))
         verdict.late, verdict.late_count, verdict.own_late_count = [], 0, 0

@@ -79,14 +79,14 @@ def earlier_report(
 
 
 def check_after(
-    verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, told: OnProgress
+    verdict: Verdict, folder: Path, audit: Audit, earlier: EarlierReport, progress: OnProgress
 ) -> bool:
     """Add the result of the comparison to a verdict. Returns whether the history continues.
 
     Raises:
         ConfigError: the two reports cannot be compared.
     """
-    seen = _comparable(verdict, audit, earlier, told)
+    seen = _earlier_verdict(verdict, audit, earlier, progress)
     stated, coverage, count = audit.log or Stated(), verdict.coverage, verdict.coverage.missing_count
     for log in seen.logs:
         roots = roots_of(folder, stated, log.origin, [log.size]) if log.origin in stated.logs else {}
@@ -100,15 +100,15 @@ def check_after(
             coverage.add(
                 f"The earlier report has {record.header.named(record.id)}, and this timeline lacks it."
             )
-    size, made = earlier.stated.size, earlier.audit.made
-    add_late(verdict, folder, audit, [*verdict.marks, Mark(size, made)])
+    size, made_at = earlier.stated.size, earlier.audit.made
+    add_late(verdict, folder, audit, [*verdict.marks, Mark(size, made_at)])
     if coverage.missing_count > count:
         return False
-    verdict.remarks.append(f"This history continues all {size} records of the report of {date_of(made)}.")
+    verdict.remarks.append(f"This history continues all {size} records of the report of {date_of(made_at)}.")
     return True
 
 
-def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: OnProgress) -> Verdict:
+def _earlier_verdict(verdict: Verdict, audit: Audit, earlier: EarlierReport, progress: OnProgress) -> Verdict:
     """The verdict on an earlier report that can be compared."""
     if earlier.audit.made > audit.made:
         raise ConfigError(f"--after {earlier.name} was made after this report: name the later report first")
@@ -118,7 +118,7 @@ def _comparable(verdict: Verdict, audit: Audit, earlier: EarlierReport, told: On
             f"--after {earlier.name}: Comity cannot compare these reports. This short report has a proof only for"
             f" another report, made at {date_of(named.made)}. Name that report, or ask for a whole report"
         )
-    seen = derive(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), told)
+    seen = derive(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), progress)
     nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
         raise ConfigError(f"--after {earlier.name} is a report of {min(nodes[0])}: each node has its own log")
@@ -157,7 +157,7 @@ def _gone(
         moved = sets.execute(first, (1,)).fetchall()
         sets.executemany("DELETE FROM gone WHERE id = ?", (leaf[1:] for leaf in ids_of(folder, new)))
         lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
-    gone: dict[bytes, Heading | None] = dict.fromkeys(each for (each,) in lacking or moved)
+    gone: dict[bytes, Heading | None] = dict.fromkeys(record for (record,) in lacking or moved)
     gone |= {record: header for _, record, header in headers_of(earlier, old) if record in gone}
     return "Removed or changed" if lacking else "Now at another place", gone
 
@@ -171,14 +171,14 @@ def _cause(
     begins = (
         e for i, e in verdict.records.items() if i not in seen.records and e.header.kind == "observation"
     )
-    for parameters in (each.body.parameters for each in begins if each.body.claim == "log_begins"):
+    for parameters in (record.body.parameters for record in begins if record.body.claim == "log_begins"):
         backup, restored = number_in(parameters, "backup"), number_in(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
             return f"A signed restore explains the loss: at {date_of(restored)}, to its state of {date_of(backup)}."
         if parameters.get("cause") == "lost" and new is None:
             return "The node has signed that its store was lost."
     losses = (e.body for e in verdict.records.values() if e.header.kind == "observation")
-    if any(each.claim == "records_lost" and each.parameters.get("log") == old.origin for each in losses):
+    if any(body.claim == "records_lost" and body.parameters.get("log") == old.origin for body in losses):
         return "The node has signed that it lost records of that log."
     if same >= old.signed:
         return (

@@ -49,7 +49,7 @@ class Coverage(msgspec.Struct, kw_only=True):
 
     def restores(self) -> list[str]:
         """The sentences about a restore. A store cannot see which of its newest records it has lost by one."""
-        return [each for each in self.uncovered if each.startswith(_RESTORED)]
+        return [sentence for sentence in self.uncovered if sentence.startswith(_RESTORED)]
 
     def in_words(self, *, is_short: bool) -> str:
         """The result in one sentence."""
@@ -65,7 +65,7 @@ class Coverage(msgspec.Struct, kw_only=True):
 def check_own(coverage: Coverage, store: History, since: int, pruned: int, numbers: range) -> None:
     """Add the gaps among some numbers of the node's own records, unless they lie before the time `pruned`."""
     for count, before, after in store.gaps(numbers):
-        begin, end = (each.header.at if each is not None else 0 for each in (before, after))
+        begin, end = (record.header.at if record is not None else 0 for record in (before, after))
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
         if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
             coverage.add(
@@ -90,12 +90,12 @@ def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, sin
     for member in members:
         place, counted = "", 0
         for _ in range(PAGES_MAX):
-            said = ask(member, since, before, place)
-            place, counted = said["next"], counted + said["votes"]
-            for intent in said["missing"]:
+            page = ask(member, since, before, place)
+            place, counted = page["next"], counted + page["votes"]
+            for intent in page["missing"]:
                 missing.setdefault(intent["intent"], (intent, []))[1].append(member)
-            if said["problem"]:
-                coverage.unasked[member] = said["problem"]
+            if page["problem"]:
+                coverage.unasked[member] = page["problem"]
             if not place:
                 break
         if counted or member not in coverage.unasked:
@@ -115,30 +115,30 @@ def uncovered(store: History, since: int, *, has_others: bool, has_partners: boo
     Args:
         has_others, has_partners: whether the home has other coalitions, and whether this one ever had other members.
     """
-    said = [
+    limits = [
         "Steps that never asked are not covered: work outside of Comity, and assets that are observed or ungoverned."
     ]
     if has_others:
-        said.append(
+        limits.append(
             "This organization has other coalitions. Their decisions are not covered: each has its own report."
         )
     if has_partners:
-        said.append(
+        limits.append(
             "Decisions that partners make under their own rules, or in other coalitions, are not covered."
         )
-        said.append(
+        limits.append(
             "Partners send all of their refusals, and few of their permits. Their other requests have the outcome"
             " `voted`."
         )
     if (pruned := store.pruned_before()) > since:
-        said.append(
+        limits.append(
             f"The time before {date_of(pruned)} is not covered: `comity node prune` removed records of it."
         )
     if (restored := store.restored_at()) >= max(since, 1):
-        said.append(
+        limits.append(
             f"{_RESTORED} at {date_of(restored)}. Records from after its backup are"
             + (" covered only if another member holds them." if has_partners else " not covered.")
             + " So a revocation, a decline or a finding of that time may be missing, and what it stopped may have been"
             " permitted again."
         )
-    return said
+    return limits

@@ -89,8 +89,8 @@ def digest_of(path: Path) -> str:
 
 def sign(folder: Path, statement: Statement, author: Author, store: History, bundler: Bundler) -> None:
     """Add the statement about all files of a folder, and its proof."""
-    paths = sorted(each for each in folder.rglob("*") if each.is_file())
-    statement.files = {each.relative_to(folder).as_posix(): digest_of(each) for each in paths}
+    paths = sorted(path for path in folder.rglob("*") if path.is_file())
+    statement.files = {path.relative_to(folder).as_posix(): digest_of(path) for path in paths}
     data = msgspec.json.format(msgspec.json.encode(statement), indent=1) + b"\n"
     body = Observation(salt=NO_SALT, claim=statement.claim, shown=sha256(data))
     record = author.write("observation", body, statement.made, outcome="observed")
@@ -122,8 +122,8 @@ def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
         exc.args = (f"{name}: {exc}",)
         raise
     form = msgspec.msgpack.decode(data, type=BundleForm)
-    held = {each.id: each for each in map(as_stored, form.records) if each is not None}
-    epochs = [each for each in map(as_stored, form.epochs) if each is not None]
+    held = {record.id: record for record in map(as_stored, form.records) if record is not None}
+    epochs = [epoch for epoch in map(as_stored, form.epochs) if epoch is not None]
     return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
 
 
@@ -142,8 +142,8 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
         raise wrong(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
     statement = decoded(data, Statement, STATEMENT)
     certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
-    said = (signed.header.member, signed.header.at, signed.body.claim)
-    if said != (statement.member, statement.made, statement.claim) or not isinstance(
+    signed_as = (signed.header.member, signed.header.at, signed.body.claim)
+    if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(
         certificate, NodeCertificate
     ):
         raise wrong(f"no node of {statement.member} has signed {STATEMENT}")
@@ -152,7 +152,7 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
             raise wrong(f"the file {name} is missing")
         if digest_of(folder / name) != digest:
             raise wrong(f"the file {name} was changed after it was signed{_CONVERTED}")
-    there = (each.relative_to(folder).as_posix() for each in folder.rglob("*") if not each.is_dir())
+    there = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir())
     return statement, sorted(set(there) - {STATEMENT, PROOF, *statement.files})
 
 

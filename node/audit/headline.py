@@ -80,7 +80,7 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
         return Headline(answers, "warning")
     if _is_own_word(verdict):
         return Headline(answers, "calm")
-    if _behind(audit, verdict):
+    if _members_behind(audit, verdict):
         return Headline(answers, "warning")
     return Headline(answers, "green" if witnessed.is_yes else "warning")
 
@@ -108,7 +108,7 @@ def _is_own_word(verdict: Verdict) -> bool:
     return former.issuperset(verdict.confirmation.until)
 
 
-def _behind(audit: Audit, verdict: Verdict) -> list[str]:
+def _members_behind(audit: Audit, verdict: Verdict) -> list[str]:
     """The members that do not confirm the whole period. The node may have shown them another history."""
     until, last = verdict.confirmation.until, audit.question.before - 1
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
@@ -121,7 +121,7 @@ def _witnessed(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
         return Answer("witnessed", is_yes=False, reasons=against)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
         text = f"{', '.join(confirming)} cosigned the log of the whole period against later changes."
-        if behind := _behind(audit, verdict):
+        if behind := _members_behind(audit, verdict):
             text += f" {', '.join(behind)} did not, and may know another history."
         return Answer("witnessed", is_yes=True, reasons=[text], until=latest)
     if _is_own_word(verdict):

@@ -99,7 +99,7 @@ class Stated(msgspec.Struct, kw_only=True):
 
     def files(self) -> set[str]:
         """The files that a reader relies on."""
-        of_logs = (self.file(each, ending) for each in self.logs for ending in ("ids", "checkpoint", "notes"))
+        of_logs = (self.file(log, ending) for log in self.logs for ending in ("ids", "checkpoint", "notes"))
         return {*of_logs, *self.bundles, *([HEADERS] if self.headers else [])}
 
 
@@ -127,26 +127,26 @@ class Keys:
 
     def __init__(self, member: str, records: Iterable[Stored], stated: Sequence[str]) -> None:
         held = list(records)
-        nodes = [each for each in held if each.header.kind == "node_certificate"]
+        nodes = [record for record in held if record.header.kind == "node_certificate"]
         reports = (
             e
             for e in held
             if e.authority is None and e.header.kind == "revocation" and e.body.compromised_since
         )
-        stolen = {(each.member, subject) for each in reports for subject in each.header.subject}
-        self.certificates = [each.body for each in nodes]
-        self.own = [each.body for each in nodes if each.member == member]
-        own, known = {each.key for each in self.own}, {each.key for each in self.certificates}
-        sound = (each for each in nodes if each.body.key not in own and (each.member, each.id) not in stolen)
-        self.members = {cosigner(each.body.node, each.body.key): each.member for each in sound}
+        stolen = {(report.member, subject) for report in reports for subject in report.header.subject}
+        self.certificates = [node.body for node in nodes]
+        self.own = [node.body for node in nodes if node.member == member]
+        own, known = {body.key for body in self.own}, {body.key for body in self.certificates}
+        sound = (node for node in nodes if node.body.key not in own and (node.member, node.id) not in stolen)
+        self.members = {cosigner(node.body.node, node.body.key): node.member for node in sound}
         self._witnesses = list(self.members)
         for text in stated:
             with suppress(DecodeError):
                 key = parse_verifier(text)
                 if key.key not in known and not key.name.startswith(f"{member}/node/"):
                     self._witnesses.append(key)
-        named = (cosigner(each.node, each.key).name for each in self.certificates)
-        self._names = {*named, *(each.partition("+")[0] for each in stated)}
+        named = (cosigner(body.node, body.key).name for body in self.certificates)
+        self._names = {*named, *(text.partition("+")[0] for text in stated)}
         self.unknown: set[str] = set()
 
     def read(
@@ -161,7 +161,7 @@ class Keys:
                 yield None, []
                 continue
             note, place = parse_note(data), stated.firsts()[origin] + signed.checkpoint.size
-            self.unknown |= {each.name for each in note.lines} - self._names - {origin}
+            self.unknown |= {line.name for line in note.lines} - self._names - {origin}
             own = cosigner(signed.certificate.node, signed.certificate.key)
             times = ((key, note.cosignature(key)) for key in (own, *self._witnesses))
             marks = (
@@ -169,7 +169,7 @@ class Keys:
                 for key, signed_at in times
                 if signed_at
             )
-            yield signed, [each for each in marks if has_form(each.at, Timestamp)]
+            yield signed, [mark for mark in marks if has_form(mark.at, Timestamp)]
 
 
 def bounds(marks: Sequence[Mark], since: int, before: int, total: int) -> tuple[Mark, int]:
@@ -177,11 +177,11 @@ def bounds(marks: Sequence[Mark], since: int, before: int, total: int) -> tuple[
 
     The time of a witness counts before the node's own. The mark has the place 0 if nothing dates the beginning.
     """
-    inside = min((each.place for each in marks if each.at >= since - LATE_S), default=total)
-    early = (each for each in marks if each.at < since - LATE_S and each.place <= inside)
+    inside = min((mark.place for mark in marks if mark.at >= since - LATE_S), default=total)
+    early = (mark for mark in marks if mark.at < since - LATE_S and mark.place <= inside)
     begin = max(early, key=lambda mark: (mark.witness is not None, mark.place), default=Mark(0, 0))
-    after = [each for each in marks if each.witness] or marks
-    return begin, min([total, *(each.place for each in after if each.at >= before + LATE_S)])
+    after = [mark for mark in marks if mark.witness] or marks
+    return begin, min([total, *(mark.place for mark in after if mark.at >= before + LATE_S)])
 
 
 def key_file_of(signed: SignedCheckpoint) -> bytes:

@@ -108,19 +108,19 @@ class Verdict(msgspec.Struct, kw_only=True):
             f"Late records of the node's own key: {self.own_late_count}. No checkpoint confirms their times."
         )
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
-        is_known = self.witnesses or any(each.what == "restore" for each in self.timeline)
+        is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
         copied = [] if is_known else self.coverage.restores()
         return [*self.doubts, *[Doubt(late, ("whole",))][: self.own_late_count], *map(Doubt, copied)]
 
     @property
     def has_losses(self) -> bool:
         """Whether the node has signed that it lost or pruned records, at any time."""
-        said = (each.body for each in self.records.values() if each.header.kind == "observation")
+        controls = (record.body for record in self.records.values() if record.header.kind == "observation")
         return any(
-            each.claim in ("pruned", "records_lost")
-            or each.parameters.get("cause") == "lost"
-            or "restored" in each.parameters
-            for each in said
+            control.claim in ("pruned", "records_lost")
+            or control.parameters.get("cause") == "lost"
+            or "restored" in control.parameters
+            for control in controls
         )
 
     def no_events(self) -> str:

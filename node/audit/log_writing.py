@@ -55,7 +55,7 @@ class LogWriter:
     def __init__(self, given: Sources, audit: Audit, earlier: EarlierReport | None, told: OnProgress) -> None:
         question, coverage = audit.question, audit.coverage
         self._audit, self._earlier, self._rules_at = audit, earlier, 0
-        self._given, self._question, self._found, self._told = given, question, coverage, told
+        self._sources, self._question, self._coverage, self._progress = given, question, coverage, told
         store, member, since, before = given.store, given.past.member, question.since, question.before
         self.scan = scan = (PeriodScan if earlier else Scan)(store, since, before)
         self._certificates = store.governance("node_certificate")
@@ -84,7 +84,7 @@ class LogWriter:
             elif is_in_period and header.member == member and kind in ("vote", "permit", "refusal"):
                 scan.note_matter(b"".join(header.subject[:1]), header.at)
         self._places = [place for place, _ in wanted]
-        self._records = list(filter(None, (store.find(each) for _, each in sorted(wanted))))
+        self._records = list(filter(None, (store.find(record) for _, record in sorted(wanted))))
         self._prunings = Prunings(controls_among(self._records, given.past))
         self.pruned = self._prunings.before if scan.logs else store.pruned_before()
         if scan.is_set_back:
@@ -103,7 +103,7 @@ class LogWriter:
             logs=scan.logs, witnesses=witnesses, fresh=asked["cosigned"], silent=asked["problems"]
         )
         (folder / "log").mkdir()
-        keys = Keys(self._given.past.member, (*self._certificates, *self._records), witnesses)
+        keys = Keys(self._sources.past.member, (*self._certificates, *self._records), witnesses)
         earlier = list(self._earlier_checkpoints(keys))
         heads = list(dict.fromkeys(signed.checkpoint for signed in earlier))
         for origin in scan.logs:
@@ -134,7 +134,7 @@ class LogWriter:
         for head in heads:
             roots = roots_of(folder, stated, head.origin, [head.size]) if head.origin in stated.logs else {}
             if roots.get(head.size) != head.root:
-                self._found.add(
+                self._coverage.add(
                     f"The store does not continue the earlier report in {head.origin}. Records were lost or"
                     " changed, as after a restore. The next report can continue this one."
                 )
@@ -184,7 +184,7 @@ class LogWriter:
 
     def _write_leaves(self, folder: Path, stated: Stated) -> None:
         shown, known = range(*stated.headers or (0, 0)), {record.id for record in self._records}
-        store = self._given.store
+        store = self._sources.store
         with (folder / HEADERS).open("wb") as headers, (folder / OBSERVATIONS).open("wb") as bodies:
             for record, data in self._write_ids(folder, stated, shown):
                 header = heading_of(record, data)
@@ -205,34 +205,32 @@ class LogWriter:
         for origin in stated.logs:
             with (folder / stated.file(origin, "ids")).open("wb") as ids:
                 for run in stated.runs(origin):
-                    leaves = self.scan.leaves(run.start, run.stop, shown, self._told)
+                    leaves = self.scan.leaves(run.start, run.stop, shown, self._progress)
                     for place, (record, header) in enumerate(leaves, run.start):
                         ids.write(record)
                         if place in shown:
                             yield record, header
                         if header is None:
-                            self._prunings.miss(place, record, self._found, is_named=place not in shown)
+                            self._prunings.miss(place, record, self._coverage, is_named=place not in shown)
 
     def _write_bundles(self, folder: Path, stated: Stated, *, with_names: bool) -> None:
-        given, question = self._given, self._question
-        records = [each for each in self._records if each.header.kind != "epoch"]
+        sources, question = self._sources, self._question
+        records = [record for record in self._records if record.header.kind != "epoch"]
         if not with_names:
-            nodes, controls = {each.id for each in self._certificates}, controls_among(records, given.past)
-            records = [*controls, *(each for each in records if _names_nobody(each, nodes))]
-        targets = {each.id for each in (*self._certificates, *records)}
+            nodes, controls = {node.id for node in self._certificates}, controls_among(records, sources.past)
+            records = [*controls, *(record for record in records if _names_nobody(record, nodes))]
+        targets = {record.id for record in (*self._certificates, *records)}
         for record in records:
             if record.header.kind in TAKING_BACK and question.since <= record.header.at < question.before:
                 # The timeline leaves out withdrawn intents. It has to see one only if its organization's key signed.
-                about = filter(None, map(given.store.find, record.header.subject))
-                targets |= {
-                    one.id for one in about if one.header.kind != "intent" or record.authority is None
-                }
-        for part, held in given.bundler.bundles(sorted(targets)):
+                about = filter(None, map(sources.store.find, record.header.subject))
+                targets |= {r.id for r in about if r.header.kind != "intent" or record.authority is None}
+        for part, held in sources.bundler.bundles(sorted(targets)):
             stated.bundles.append(f"log/{len(stated.bundles) + 1}.bundle")
-            (folder / stated.bundles[-1]).write_bytes(given.bundler.encoded(part, held))
+            (folder / stated.bundles[-1]).write_bytes(sources.bundler.encoded(part, held))
         for record in records:
-            if record.id in given.bundler.unproved:
-                self._found.add(f"The store lacks the authority for {record.header.named(record.id)}.")
+            if record.id in sources.bundler.unproved:
+                self._coverage.add(f"The store lacks the authority for {record.header.named(record.id)}.")
 
 
 def _names_nobody(record: Stored, certificates: set[bytes]) -> bool:
@@ -246,6 +244,6 @@ def _freshest(newest: bytes, fresh: list[bytes]) -> bytes:
     """The newest checkpoint, with the last cosignature of each witness in the place of its first."""
     with suppress(DecodeError):
         note = parse_note(newest)
-        lines = (line for each in map(parse_note, fresh) if each.text == note.text for line in each.lines[1:])
+        lines = (line for copy in map(parse_note, fresh) if copy.text == note.text for line in copy.lines[1:])
         return Note(note.text, note.lines[:2]).with_lines(*lines, *note.lines).encoded()
     return newest

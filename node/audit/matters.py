@@ -27,17 +27,17 @@ _EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
 
 def by_subject(records: Iterable[Stored]) -> RecordsAbout:
     """Return a function that finds those of some records whose header names a subject."""
-    found: dict[bytes, list[Stored]] = {}
+    index: dict[bytes, list[Stored]] = {}
     for record in records:
         for subject in record.header.subject:
-            found.setdefault(subject, []).append(record)
-    return lambda subject: found.get(subject, ())
+            index.setdefault(subject, []).append(record)
+    return lambda subject: index.get(subject, ())
 
 
 def adverse(store: History) -> RecordsAbout:
     """Return a function that finds the adverse records about a subject, of any time."""
     return by_subject(
-        each for each in store.governance(*ADVERSE) if each.kind.is_adverse(each.header.outcome)
+        record for record in store.governance(*ADVERSE) if record.kind.is_adverse(record.header.outcome)
     )
 
 
@@ -49,25 +49,27 @@ def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Fi
     Args:
         against: finds the adverse records about a record.
     """
-    member, found, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
+    member, needed, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
     for record in about(intent.id):
         kind, body = record.header.kind, record.body
         if kind == "vote" and body.intent == intent.id:
             votes.append(record)
         elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
             decided.append(body.t)
-            made = [one for one in about(record.id) if _is_version(one) and one.header.member == member]
-            back = [one for version in made for one in against(version.id) if one.header.kind == "actuation"]
-            found += (record, *made, *(one for one in back if one.header.member == member))
+            versions = [r for r in about(record.id) if _is_version(r) and r.header.member == member]
+            undoings = [
+                r for version in versions for r in against(version.id) if r.header.kind == "actuation"
+            ]
+            needed += (record, *versions, *(r for r in undoings if r.header.member == member))
         elif kind == "observation" and is_answer(record):
-            found += (record, *_revocations(record, against))
+            needed += (record, *_revocations(record, against))
     if decided:
         last = max(decided)
-        votes = [each for each in votes if each.body.t > last and _was_asked(each, intent, find)]
-    newest = {each.header.member: each for each in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
+        votes = [vote for vote in votes if vote.body.t > last and _was_asked(vote, intent, find)]
+    newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
     if newest or not decided:
-        found += (*newest.values(), *_revocations(intent, against))
-    return Matter(intent, found)
+        needed += (*newest.values(), *_revocations(intent, against))
+    return Matter(intent, needed)
 
 
 def is_answer(observation: Stored) -> bool:
@@ -85,7 +87,7 @@ def _was_asked(vote: Stored, intent: Stored, find: Find) -> bool:
 
 
 def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
-    return [each for each in against(record.id) if each.header.kind == "revocation"]
+    return [objection for objection in against(record.id) if objection.header.kind == "revocation"]
 
 
 def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
@@ -179,8 +181,8 @@ def intent_behind(store: History, header: Heading) -> Stored | None:
 
 def _times(matter: Matter, store: History) -> Iterator[int]:
     """The times at which something happened to a request, with those of all votes."""
-    votes = (each for each in store.about(matter.root.id) if each.header.kind == "vote")
-    return (each.header.at for each in (*matter.about, *votes) if each.header.kind in _EVENTS)
+    votes = (record for record in store.about(matter.root.id) if record.header.kind == "vote")
+    return (record.header.at for record in (*matter.about, *votes) if record.header.kind in _EVENTS)
 
 
 def _version_at(find: Find, newest: bytes, observation: Stored) -> Stored | None:

@@ -24,10 +24,10 @@ class OldVersions:
         self._did = defaultdict[str, set[str]](set)
 
     def add(self, row: Row) -> None:
-        for version in (found[1] for each in row.found_since if (found := _FINDING.match(each))):
+        for version in (match[1] for entry in row.found_since if (match := _FINDING.match(entry))):
             if row.outcome in _HAD and (row.outcome != "voted" or "refuse" not in " ".join(row.votes)):
                 self._had[version].add(row.member)
-            if row.outcome in _HAD and any(each.startswith(version) for each in row.versions):
+            if row.outcome in _HAD and any(named.startswith(version) for named in row.versions):
                 self._made[version] = row.asset, row.member
                 self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
                 if row.outcome == "deleted" and row.recipient and FOUND_NO_FILE not in row.text:
@@ -39,14 +39,12 @@ class OldVersions:
         of_asset = defaultdict[tuple[str, str], set[str]](set)
         for version in self._had:
             of_asset[self._made.get(version, ("versions that no row has made", ""))].add(version)
-        found: list[tuple[str, str, str, str, str]] = []
+        table: list[tuple[str, str, str, str, str]] = []
         for (asset, writer), versions in sorted(of_asset.items()):
-            had = sorted(
-                {"every member" if each == "*" else each for one in versions for each in self._had[one]}
-            )
+            had = sorted({"every member" if who == "*" else who for v in versions for who in self._had[v]})
             copied = versions & self._did["copied_copy"]
             gone, own = copied & self._did["deleted_copy"], len(versions & self._did["deleted"])
             copies = f"{len(gone)} of {len(copied)}" if copied else "none known"
             files = f"{own} of {len(versions)}" + f", says {writer}" * bool(own)
-            found.append((asset, str(len(versions)), ", ".join(had), copies, files))
-        return found
+            table.append((asset, str(len(versions)), ", ".join(had), copies, files))
+        return table

@@ -56,7 +56,7 @@ def _time(at: str) -> str:
 
 def _table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
     """A table whose cells are HTML already."""
-    head = "".join(f"<th>{_text(each)}</th>" for each in heads)
+    head = "".join(f"<th>{_text(title)}</th>" for title in heads)
     body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
 
@@ -161,15 +161,15 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
     yield "<h2>Purposes and requesters</h2>"
-    yield from (_counted(tally, total) for total in TOTALS)
+    yield from (_counts(tally, total) for total in TOTALS)
 
 
-def _counted(tally: Tally, demand: Demand) -> str:
+def _counts(tally: Tally, demand: Demand) -> str:
     counts = tally.groups[demand.by, demand.outcomes]
     if not counts:
         return "<p>The report has no such rows.</p>"
     most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
-    lines = [(*(_text(each or "none") for each in values), f"{count:,}") for values, count in sorted(most)]
+    lines = [(*(_text(value or "none") for value in values), f"{count:,}") for values, count in sorted(most)]
     more = (
         f"<small>decisions.csv has {len(counts) - len(most):,} more.</small>"
         if len(counts) > len(most)
@@ -195,7 +195,7 @@ def _chart(tally: Tally) -> Iterator[str]:
     yield f'<text x="46" y="18" text-anchor="end">{most:,}</text><text x="46" y="170" text-anchor="end">0</text>'
     for number, (name, bar) in enumerate(bars.items()):
         x, y = 54 + number * width, 170.0
-        for outcome in (each for each in OUTCOMES if bar[each]):
+        for outcome in (outcome for outcome in OUTCOMES if bar[outcome]):
             height = 160 * bar[outcome] / most
             y -= height
             yield (
@@ -216,11 +216,11 @@ def _demands(tally: Tally) -> Iterator[str]:
     yield f"<p>{_text(tally.template.applies)} The table leaves out: {_text(tally.template.leaves_out)}</p>"
     lines = (
         (
-            f"<b>{_text(each.at)}</b><br>{_text(each.demand)}",
-            f"<p>{_text(each.answer or 'No record answers this.')}</p>{_counted(tally, each) if each.by else ''}",
-            _text(each.cannot),
+            f"<b>{_text(entry.at)}</b><br>{_text(entry.demand)}",
+            f"<p>{_text(entry.answer or 'No record answers this.')}</p>{_counts(tally, entry) if entry.by else ''}",
+            _text(entry.cannot),
         )
-        for each in tally.template.demands
+        for entry in tally.template.demands
     )
     yield _table(("demand", "the records show", "the records cannot show"), lines, "wide")
 

@@ -46,7 +46,7 @@ class PastGovernance:
     def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
         """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
         self._chain, self._states = list(epochs), ()
-        self.epochs = {each.id: each.body for each in self._chain}
+        self.epochs = {epoch.id: epoch.body for epoch in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
         self._sentences.clear()
@@ -61,8 +61,8 @@ class PastGovernance:
 
     def _chained(self) -> tuple[EpochState, ...]:
         if not self._states:
-            commits = (each.signed() for each in self._commits.values())
-            self._states = chain(tuple(each.signed() for each in self._chain), commits)
+            commits = (commit.signed() for commit in self._commits.values())
+            self._states = chain(tuple(epoch.signed() for epoch in self._chain), commits)
         return self._states
 
     def governance(self, epoch: bytes) -> Governance:
@@ -71,10 +71,10 @@ class PastGovernance:
         body, edition = states[-1].body, Edition.FOURTH
         policies = {digest: self.governing["policy", digest].body for digest in body.policies}
         bundles = tuple(
-            CompiledPolicy(i, each, compile_rules(each.rules), edition) for i, each in policies.items()
+            CompiledPolicy(i, policy, compile_rules(policy.rules), edition) for i, policy in policies.items()
         )
         taxonomy = self.governing["taxonomy", body.taxonomy].body
-        return Governance(states[-1], {each.id: each for each in states}, taxonomy, bundles, b"", edition)
+        return Governance(states[-1], {state.id: state for state in states}, taxonomy, bundles, b"", edition)
 
     def recognises(self, epoch: bytes) -> bool:
         """Whether the rules of an epoch are held, and recognise a coalition."""
@@ -141,7 +141,7 @@ class PastGovernance:
             return None
         void = None
         for number, epoch in reversed(list(enumerate(self.epochs.values()))):
-            keys = (key for each in epoch.members if each.id == root.header.member for key in each.keys)
+            keys = (key for member in epoch.members if member.id == root.header.member for key in member.keys)
             if root.header.key in map(key_id, keys):
                 break
             void = number
@@ -162,16 +162,16 @@ class PastGovernance:
             }
             if isinstance(term, Cause):
                 words = {
-                    rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()
+                    rule: text for policy in self._policies(epoch) for rule, text in policy.sentences.items()
                 }
-                said = cause_form(Cause(term.code, term.rule, shown), words).message
-                said = (said or term.code.replace("_", " ")).rstrip(".") + (
+                message = cause_form(Cause(term.code, term.rule, shown), words).message
+                message = (message or term.code.replace("_", " ")).rstrip(".") + (
                     f" (rule {term.rule})" if term.rule else ""
                 )
             elif isinstance(term, Need):
-                said = need_form(Need(term.code, shown)).message
+                message = need_form(Need(term.code, shown)).message
             else:
-                said = obligation_form(Obligation(term.code, shown)).message
+                message = obligation_form(Obligation(term.code, shown)).message
             label = {Cause: "Cause", Need: "Missing", Obligation: "Obligation"}[type(term)]
-            self._sentences[key] = without_new_characters(f"{label}: {(said or term.code).rstrip('.')}.")
+            self._sentences[key] = without_new_characters(f"{label}: {(message or term.code).rstrip('.')}.")
         return self._sentences[key]

@@ -57,18 +57,18 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         # Nothing shows that data without any known class have not this one.
         held = (*row.classes, *row.input_classes)
         is_unknown = not held and row.epoch is None
-        return is_unknown or any(class_within(each, wanted) for each in held for wanted in self.classes)
+        return is_unknown or any(class_within(name, wanted) for name in held for wanted in self.classes)
 
     def _has_asset(self, written: str) -> bool:
         asset = asset_spelled(written)
-        return any(pattern_matches(each, source_of(asset) or asset) for each in self.assets)
+        return any(pattern_matches(pattern, source_of(asset) or asset) for pattern in self.assets)
 
     def _partners(self) -> tuple[str, ...]:
         return (*self.partners, EVERYBODY)
 
     def conditions(self) -> list[tuple[str, str]]:
         """The conditions in words, each with its values."""
-        given = {
+        filters = {
             "class of the data, of an input or of a column": self.classes,
             "asset, made or read": self.assets,
             "purpose": self.purposes,
@@ -77,10 +77,10 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
             "partner": self.partners,
             "outcome": self.outcomes,
         }
-        return [(name, " or ".join(values)) for name, values in given.items() if values]
+        return [(name, " or ".join(values)) for name, values in filters.items() if values]
 
 
 def is_named(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
     """Whether one of some names is wanted, as a whole or by its end."""
-    ends = tuple(f"/{each.removeprefix('spiffe://')}" for each in wanted)
+    ends = tuple(f"/{name.removeprefix('spiffe://')}" for name in wanted)
     return any(f"/{name.partition(' ')[0]}".endswith(ends) for name in names)

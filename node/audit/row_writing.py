@@ -74,14 +74,14 @@ class Writer:
         self.audit.totals = self.tally.totals()
         for number, epoch in enumerate(self.past.epochs.values()):
             if number in self.tally.epochs:
-                records = [each for key in epoch.governing() if (each := self.past.governing.get(key))]
+                records = [rules for key in epoch.governing() if (rules := self.past.governing.get(key))]
                 self._write_rules(records)
         self.audit.epochs = rules_by_epoch(self.past.epochs.values(), self.tally.epochs)
 
-    def conclude(self, told: OnProgress) -> Verdict:
+    def conclude(self, progress: OnProgress) -> Verdict:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
-        verdict = derive(self.folder, self.audit, roots, rows_in(self.folder), told)
+        verdict = derive(self.folder, self.audit, roots, rows_in(self.folder), progress)
         (self.folder / PAGE).write_bytes(page_of(self.audit, self.tally, verdict))
         return verdict
 
@@ -107,16 +107,18 @@ class Writer:
                 is_proved and (matter.proofs or not proved.issuperset(inputs))
             ):
                 findings = of_stranger if is_proved else self._findings
-                rows = self._again(matter, first, proved if is_proved else None, findings)
+                rows = self._rederived(matter, first, proved if is_proved else None, findings)
             for row in rows:
-                made = (self.store.find(bytes.fromhex(each)) for each in row.versions if row.obligations)
-                counted = sum(map(self.store.rows_withheld, filter(None, made)))
+                versions = (
+                    self.store.find(bytes.fromhex(hex_id)) for hex_id in row.versions if row.obligations
+                )
+                counted = sum(map(self.store.rows_withheld, filter(None, versions)))
                 self.tally.add(finished(row, name if is_proved else "", counted))
                 sheet.write(sheet_line(self.audit, row))
                 lines.write(json_line(row))
         self._batch, self._targets, self.store.read = [], {}, {}
 
-    def _again(
+    def _rederived(
         self, matter: Matter, rows: list[Row], proved: set[bytes] | None, findings: Findings
     ) -> list[Row]:
         """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
@@ -141,7 +143,7 @@ class Writer:
         new = [
             record for record in records if record.header.kind in RULE_KINDS and record.id not in self._rules
         ]
-        self._rules.update(each.id for each in new)
+        self._rules.update(record.id for record in new)
         for name, data in rule_files(new):
             (self.folder / name).write_bytes(data)
 
@@ -149,10 +151,10 @@ class Writer:
 def _targets(matter: Matter, rows: list[Row], store: History) -> list[bytes]:
     """The records that prove some rows of a matter. The intent is a dependency of its decision."""
     chosen, root = {asset_spelled(row.asset) for row in rows}, matter.root
-    about = [each for each in matter.about if each.header.kind != "actuation" or each.body.asset in chosen]
+    about = [r for r in matter.about if r.header.kind != "actuation" or r.body.asset in chosen]
     proofs = sorted({i for asset in {row.asset for row in rows} for i in matter.proofs.get(asset, ())})
     if root.header.kind != "intent":
-        return [root.id, *(each.id for each in about), *proofs]
+        return [root.id, *(record.id for record in about), *proofs]
     credential = [root.body.credential] if store.find(root.body.credential) is not None else []
     is_decided = any(row.decision for row in rows)
-    return [*credential, *([] if is_decided else [root.id]), *(each.id for each in about), *proofs]
+    return [*credential, *([] if is_decided else [root.id]), *(record.id for record in about), *proofs]

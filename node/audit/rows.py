@@ -160,46 +160,46 @@ def in_words(row: Row) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     to = "every member" if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":
-        said = [f"Version {''.join(row.versions)[:16]} of {row.asset} is out of date.", row.text]
+        sentences = [f"Version {''.join(row.versions)[:16]} of {row.asset} is out of date.", row.text]
     elif row.outcome in _OF_RESULTS:
-        version = " of ".join((*(f"version {each[:16]}" for each in row.versions), row.asset))
+        version = " of ".join((*(f"version {hex_id[:16]}" for hex_id in row.versions), row.asset))
         who = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
-        said = [_OF_RESULTS[row.outcome].format(who=who, version=version, to=to), row.text]
+        sentences = [_OF_RESULTS[row.outcome].format(who=who, version=version, to=to), row.text]
     elif row.recipient:
         who = ", ".join(row.approved_by)
         first = f"{row.member} made a copy of" if row.outcome == "copied" else f"{who} approved copies of"
         approved = f"{who} approved its version." if who and row.outcome == "copied" else ""
-        said = [f"{first} {row.asset} for {to}.", approved, row.text]
+        sentences = [f"{first} {row.asset} for {to}.", approved, row.text]
     else:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
-        wanted = f"make {row.asset}" + (f" from {_some(row.inputs)}" if row.inputs else "")
-        wanted = f"query {_some(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
+        wanted = f"make {row.asset}" + (f" from {_shortened(row.inputs)}" if row.inputs else "")
+        wanted = f"query {_shortened(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
         if row.text.startswith(OFFERED) and not row.versions:
             wanted = f"read {source_of(row.asset) or row.asset} for pooled queries"
         realm = f" in {row.realm}" if row.realm != PRODUCTION else ""
         declined = "Declined by" if row.outcome == "declined" else "Declined earlier by"
         # Only the record of a version shows that its step kept to the permit.
         withheld = "Withheld" if row.versions and UNSEEN not in row.own_word else "The permit withholds"
-        said = [
+        sentences = [
             f"{_asker(row)}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
-            "" if row.answer else _decided(row),
+            "" if row.answer else _outcome_sentence(row),
             f"Approved by {', '.join(row.approved_by)}." if row.approved_by else "",
             f"Code written by {', '.join(row.authors)}." if row.authors else "",
             f"Code reviewed by {', '.join(row.reviewers)}." if row.reviewers else "",
-            *(f"The CI {each} says that a forge recorded a review." for each in row.forge_reviews),
-            *(f"Vouched for by {each}." for each in row.vouched_by),
+            *(f"The CI {ci} says that a forge recorded a review." for ci in row.forge_reviews),
+            *(f"Vouched for by {voucher}." for voucher in row.vouched_by),
             f"{declined} {', '.join(row.declined_by)}." if row.declined_by else "",
-            f"{withheld} columns: {_some(row.columns_withheld)}." if row.columns_withheld else "",
+            f"{withheld} columns: {_shortened(row.columns_withheld)}." if row.columns_withheld else "",
             f"{withheld} partitions: {row.partitions_withheld}." if row.partitions_withheld else "",
             row.text,
             f"Versions made: {len(row.versions)}." if row.versions else "",
         ]
     return " ".join(
-        filter(None, (*said, f"Taken back later: {len(row.taken_back)}." if row.taken_back else ""))
+        filter(None, (*sentences, f"Taken back later: {len(row.taken_back)}." if row.taken_back else ""))
     )
 
 
-def _decided(row: Row) -> str:
+def _outcome_sentence(row: Row) -> str:
     """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
     if row.outcome == "defer" and not row.votes:
         return "This node holds no vote on the request."
@@ -217,5 +217,5 @@ def _asker(row: Row) -> str:
     return f"A step of {program} at {row.member}" if is_shared else f"{row.requester}, with {program},"
 
 
-def _some(names: Texts, most: int = 12) -> str:
+def _shortened(names: Texts, most: int = 12) -> str:
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")

@@ -62,30 +62,30 @@ class Matter:
     def rows(self, past: PastGovernance, findings: Findings) -> list[Row]:
         if self.root.header.kind == "intent":
             return list(Request(self, past, findings).rows())
-        said = findings.behind([self.root], self.root.header.at)
+        adverse = findings.behind([self.root], self.root.header.at)
         row = copy_row(
-            self, past, [f.said for f in said if (f.what, f.target.id) == ("revoked", self.root.id)]
+            self, past, [f.said for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
-        copied = [each for each in self.about if each.id == named_by(self.root)]
+        copied = [record for record in self.about if record.id == named_by(self.root)]
         rests_on = [self.root, *_with_makers(past, copied), *self.approvals()]
         self.add_findings(row, rests_on, self.root.header.at, past, findings)
         return [row]
 
     def approvals(self) -> list[Stored]:
         """The approvals of one version that the record of its copy names."""
-        return [each for each in self.about if each.header.kind == "observation"]
+        return [record for record in self.about if record.header.kind == "observation"]
 
     def add_findings(
         self, row: Row, records: Iterable[Stored | None], at: int, past: PastGovernance, findings: Findings
     ) -> None:
         """Add what has been found about the records that a row rests on."""
-        if found := findings.behind(records, at):
-            row.found_since = tuple(dict.fromkeys(each.entry() for each in found))
-            said = [each.sentence(past) for each in found[:FINDINGS_SAID_MAX]]
-            more = [f"Further findings: {len(found) - len(said)}."] if len(found) > len(said) else []
-            _add_text(row, *said, *more)
-            self.proofs.setdefault(row.asset, set()).update(i for each in found for i in each.proof)
+        if adverse := findings.behind(records, at):
+            row.found_since = tuple(dict.fromkeys(finding.entry() for finding in adverse))
+            texts = [finding.sentence(past) for finding in adverse[:FINDINGS_SAID_MAX]]
+            more = [f"Further findings: {len(adverse) - len(texts)}."] if len(adverse) > len(texts) else []
+            _add_text(row, *texts, *more)
+            self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
 
 
 def named_by(observation: Stored) -> bytes:
@@ -107,9 +107,9 @@ def _add_text(row: Row, *sentences: str) -> None:
 
 def _with_makers(past: PastGovernance, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
     """Some versions, each with the credential under which it was made."""
-    for made in versions:
-        if made is not None and isinstance(made.body, Actuation):
-            yield from (made, past.find(made.body.metering.authority))
+    for version in versions:
+        if version is not None and isinstance(version.body, Actuation):
+            yield from (version, past.find(version.body.metering.authority))
 
 
 def _is_approval(word: Stored) -> bool:
@@ -126,10 +126,10 @@ def _classes(
     past: PastGovernance, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
     """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
-    found = past.classes(epoch, asset, columns)
+    classes = past.classes(epoch, asset, columns)
     if state is not None:
-        found |= {*state.data_classes, *(each.column_class for each in state.column_classes)}
-    return found
+        classes |= {*state.data_classes, *(column.column_class for column in state.column_classes)}
+    return classes
 
 
 class Request:
@@ -151,15 +151,15 @@ class Request:
         self._results: dict[str, list[Stored]] = {}
         for record in by_kind.get("actuation", ()):
             self._results.setdefault(record.body.asset, []).append(record)
-        self._claims = {(each.id, c.index): c for each in by_kind.get("permit", ()) for c in each.body.claims}
+        self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
         self._cast: dict[bytes, list[Stored]] = {}
         self._code: dict[bytes, list[CountedStatements]] = {}
         self._holder = past.holder(self.intent.body.credential)
 
     def rows(self) -> Iterator[Row]:
         """For each asset, by time: its decisions, the answers of people, and its standing if it is open."""
-        answers = [each for each in self.words if _is_approval(each) or each.body.claim == DECLINED]
-        newest = {each.body.ask: each for each in self.decisions}
+        answers = [word for word in self.words if _is_approval(word) or word.body.claim == DECLINED]
+        newest = {decision.body.ask: decision for decision in self.decisions}
         declines = self._standing_declines() if answers else []
         for index, group in enumerate(self.intent.body.classes):
             under: dict[bytes, list[Stored]] = {}
@@ -167,16 +167,16 @@ class Request:
                 under.setdefault(version.body.permit, []).append(version)
             # A node narrows a permit to what its other coalitions permit. Both records are one decision.
             rows = [
-                self._decided(index, group, each, under.get(each.id, []))
-                for each in self.decisions
-                if each is newest[each.body.ask] or each.id in under
+                self._decision_row(index, group, decision, under.get(decision.id, []))
+                for decision in self.decisions
+                if decision is newest[decision.body.ask] or decision.id in under
             ]
             if self.votes or not self.decisions:
-                rows.append(self._undecided(index, group, declines))
-            said = [self._answer(word, rows, stands=word in declines) for word in answers]
+                rows.append(self._undecided_row(index, group, declines))
+            answer_rows = [self._answer_row(word, rows, stands=word in declines) for word in answers]
             # The rows of its declines stand for a request that waits after them.
             kept = (row for row in rows if row.outcome != "declined")
-            yield from sorted((*said, *kept), key=lambda row: row.at)
+            yield from sorted((*answer_rows, *kept), key=lambda row: row.at)
 
     def judged(self, index: int, group: ItemClass, decision: Stored | None) -> Row:
         """The row of a decision, or of the newest votes, without people, results and findings."""
@@ -206,29 +206,31 @@ class Request:
         self._add_votes(row, index, group, decision)
         return row
 
-    def _decided(self, index: int, group: ItemClass, decision: Stored, results: list[Stored]) -> Row:
+    def _decision_row(self, index: int, group: ItemClass, decision: Stored, results: list[Stored]) -> Row:
         row, relied = self.judged(index, group, decision), self.relied(decision)
         row.columns_withheld = tuple(map(column_as_written, row.columns_withheld))
-        approvals = [each for each in self.words if _is_approval(each) and each.id in (relied or ())]
+        approvals = [word for word in self.words if _is_approval(word) and word.id in (relied or ())]
         # The clock of a person may be ahead.
-        until = max((decision.body.t, *(each.header.at for each in approvals)))
-        self._add_people(row, [each for each in approvals if not self._was_struck(each, decision)], until)
+        until = max((decision.body.t, *(word.header.at for word in approvals)))
+        self._add_people(row, [word for word in approvals if not self._was_taken_back(word, decision)], until)
         self._add_code(row, index, group, decision)
-        made = self.add_results(row, results)
-        contents = [each.body.content for each in made]
-        is_elsewhere = not made and row.member != self.past.member and row.outcome in ("execute", "restrict")
-        is_uncounted = any(each.bound_by == "nothing" and not each.rows for each in contents)
+        versions = self.add_results(row, results)
+        contents = [version.body.content for version in versions]
+        is_elsewhere = (
+            not versions and row.member != self.past.member and row.outcome in ("execute", "restrict")
+        )
+        is_uncounted = any(content.bound_by == "nothing" and not content.rows for content in contents)
         is_uncounted |= any(content.media_type in PADDED for content in contents)
-        row.rows_made = None if is_elsewhere or is_uncounted else sum(each.rows for each in contents)
-        if row.outcome == "restrict" and any(not each.columns for each in contents):
+        row.rows_made = None if is_elsewhere or is_uncounted else sum(c.rows for c in contents)
+        if row.outcome == "restrict" and any(not content.columns for content in contents):
             row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
         beyond = list(row.columns_withheld)
-        for withheld, how in (enforced(each, beyond) for each in contents):
+        for withheld, how in (enforced(content, beyond) for content in contents):
             row.columns_withheld = tuple(withheld) if how else row.columns_withheld
             if (seen := how.get("seen", "")) not in row.text:
                 _add_text(row, seen, not_allowed(how))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
-        rests_on = (decision, *self._votes_of(decision), *named, *made)
+        rests_on = (decision, *self._votes_of(decision), *named, *versions)
         self._add_findings(row, group, rests_on, decision.body.t)
         return row
 
@@ -237,35 +239,35 @@ class Request:
         past, key, votes = self.past, decision.id if decision is not None else b"", self._votes_of(decision)
         row.code_digest = (group.source or b"").hex()
         if group.source and key not in self._code:
-            named = (past.find(each) for vote in votes for each in self.relied(vote) or ())
-            is_signed = any(each and getattr(each.body, "claim", "") in OUTCOMES for each in named)
+            named = (past.find(i) for vote in votes for i in self.relied(vote) or ())
+            is_signed = any(record and getattr(record.body, "claim", "") in OUTCOMES for record in named)
             self._code[key] = self.findings.code(votes) if is_signed else []
         for code in self._code.get(key, [])[index : index + 1]:
-            signed = {each.chain.subject: past.holder(each.chain.links[0].id)[0] for each in code.authorships}
+            signed = {a.chain.subject: past.holder(a.chain.links[0].id)[0] for a in code.authorships}
             # A review may name any person.
             unsigned = (
-                each.removeprefix("spiffe://") if past.names else "somebody"
-                for each in code.facts().authors
-                if each not in signed
+                name.removeprefix("spiffe://") if past.names else "somebody"
+                for name in code.facts().authors
+                if name not in signed
             )
-            row.authors = in_order((*signed.values(), *(f"{each} (named by a review)" for each in unsigned)))
+            row.authors = in_order((*signed.values(), *(f"{name} (named by a review)" for name in unsigned)))
             reviews = [
-                (each.by_person, past.approver(said))
-                for each in code.reviews
-                if (said := past.find(each.record.id))
+                (review.by_person, past.approver(stored))
+                for review in code.reviews
+                if (stored := past.find(review.record.id))
             ]
             row.reviewers = in_order(who for by_person, who in reviews if by_person)
             row.forge_reviews = in_order(who for by_person, who in reviews if not by_person)
 
-    def _was_struck(self, approval: Stored, decision: Stored) -> bool:
+    def _was_taken_back(self, approval: Stored, decision: Stored) -> bool:
         """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
-        known = {each for vote in self._votes_of(decision) for each in vote.body.adverse}
-        return any(each.said.id in known for each in self.findings.behind([approval], decision.body.t))
+        known = {record_id for vote in self._votes_of(decision) for record_id in vote.body.adverse}
+        return any(finding.said.id in known for finding in self.findings.behind([approval], decision.body.t))
 
-    def _undecided(self, index: int, group: ItemClass, declines: list[Stored]) -> Row:
+    def _undecided_row(self, index: int, group: ItemClass, declines: list[Stored]) -> Row:
         row, is_revoked = self.judged(index, group, None), self.findings.is_revoked
         self._add_people(
-            row, [each for each in self.words if _is_approval(each) and not is_revoked(each)], None
+            row, [word for word in self.words if _is_approval(word) and not is_revoked(word)], None
         )
         row.outcome = self.standing(row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines))
         row.rows_made = None if row.outcome == "voted" else 0
@@ -274,7 +276,7 @@ class Request:
             row.own_word = "Only this node says that it holds no later decision."
             _add_text(row, "The members were asked again after the last decision.")
         votes = self._votes_of(None)
-        at = max((each.body.t for each in votes), default=self.intent.header.at)
+        at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
         return row
 
@@ -288,7 +290,7 @@ class Request:
             return "voted"
         return "expired" if self.intent.body.expires <= self.past.now else "defer"
 
-    def _answer(self, word: Stored, rows: list[Row], *, stands: bool) -> Row:
+    def _answer_row(self, word: Stored, rows: list[Row], *, stands: bool) -> Row:
         """The row of an approval or a decline. It has the classes and the epoch of the next row of its asset."""
         at, who, is_approval = date_of(word.header.at), (self.past.approver(word),), _is_approval(word)
         is_waiting = stands and rows[-1].outcome == "declined"
@@ -317,23 +319,23 @@ class Request:
 
     def _standing_declines(self) -> list[Stored]:
         """The declines that were neither withdrawn, nor followed by an approval of the same person."""
-        found: dict[str, list[Stored]] = {}
+        declines: dict[str, list[Stored]] = {}
         for word in self.words:
             if _is_approval(word):
-                found.pop(self.past.approver(word), None)
+                declines.pop(self.past.approver(word), None)
             elif word.body.claim == DECLINED and not self.findings.is_revoked(word):
-                found.setdefault(self.past.approver(word), []).append(word)
-        return [word for words in found.values() for word in words]
+                declines.setdefault(self.past.approver(word), []).append(word)
+        return [word for words in declines.values() for word in words]
 
     def _add_people(self, row: Row, approvals: list[Stored], until: int | None) -> None:
         """Add who approved, and who had declined until a time, whatever they said later."""
         declines = [
-            each
-            for each in self.words
-            if each.body.claim == DECLINED and (until is None or each.header.at <= until)
+            word
+            for word in self.words
+            if word.body.claim == DECLINED and (until is None or word.header.at <= until)
         ]
-        voids = ((each, self.past.void_from(each)) for each in approvals)
-        counting = (each for each, void in voids if void is None or row.epoch is None or row.epoch < void)
+        voids = ((word, self.past.void_from(word)) for word in approvals)
+        counting = (word for word, void in voids if void is None or row.epoch is None or row.epoch < void)
         row.approved_by = in_order(map(self.past.approver, counting))
         row.declined_by = in_order(map(self.past.approver, declines))
         _add_text(row, *map(self.reason, declines))
@@ -377,17 +379,17 @@ class Request:
         row.votes = tuple(f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, judged, strict=True))
         row.classes = in_order(_classes(self.past, epoch, group.asset, state, group.columns))
         row.owners = state.owners if state is not None else ()
-        causes: list[Cause | Need] = [term for each in judged for term in each.outcome.causes]
-        causes += (term for each in judged for term in each.outcome.needs)
+        causes: list[Cause | Need] = [term for judgement in judged for term in judgement.outcome.causes]
+        causes += (term for judgement in judged for term in judgement.outcome.needs)
         row.causes = in_order(term.code for term in causes)
         self._add_inputs(row, group, epoch)
-        said = [self.past.sentence(epoch, term) for term in causes]
+        sentences = [self.past.sentence(epoch, term) for term in causes]
         if decision is None:
             row.own_word = "Only this node says that it holds no decision."
         else:
             row.own_word = "One organization decided alone." if len(votes) == 1 else ""
             # A permit may leave out some assets of its intent.
-            left_out = mode_without_claim(each.outcome for each in judged)
+            left_out = mode_without_claim(judgement.outcome for judgement in judged)
             is_refusal = decision.header.kind == "refusal"
             row.outcome = str(claim.mode if claim is not None else Mode.REFUSE if is_refusal else left_out)
             row.decision = decision.id.hex()
@@ -395,27 +397,27 @@ class Request:
                 in_order(self.findings.vouched(decision.body, group)) if claim is not None else ()
             )
         if claim is not None and claim.mode is Mode.RESTRICT:
-            said += self._add_restrictions(row, PermittedClass(group, claim))
-        said += (
+            sentences += self._add_restrictions(row, PermittedClass(group, claim))
+        sentences += (
             f"The step has reported {column_as_written(note.name)} as a copy of {column_as_written(source)},"
             " and asked again."
             for note in group.column_notes
             for source in note.copy_of
         )
-        _add_text(row, *said)
+        _add_text(row, *sentences)
 
     def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
         for version in group.all_inputs():
-            made = self.past.find(version)
-            if made is None or not isinstance(made.body, Actuation):
+            record = self.past.find(version)
+            if record is None or not isinstance(record.body, Actuation):
                 names.add("a version that is not held")
                 continue
-            names.add(made.body.asset)
-            columns = made.body.content.columns
-            classes |= _classes(self.past, epoch, made.body.asset, made.header.governance, columns)
-        every = self.intent.body.classes
-        for parent in (every[i] for i in group.parents if i < len(every)):
+            names.add(record.body.asset)
+            columns = record.body.content.columns
+            classes |= _classes(self.past, epoch, record.body.asset, record.header.governance, columns)
+        groups = self.intent.body.classes
+        for parent in (groups[i] for i in group.parents if i < len(groups)):
             names.add(parent.asset)
             classes |= self.past.classes(epoch, parent.asset, parent.columns)
         for crossing in group.crossings:
@@ -429,68 +431,72 @@ class Request:
         row.columns_withheld = tuple(permitted.columns_withheld(self.past.find))
         row.partitions_withheld = len(permitted.group.items) - ranges_count(claim.extent.items)
         row.obligations = tuple(
-            " ".join((each.code, *(f"{name}={value}" for name, value in sorted(each.parameters.items()))))
-            for each in claim.obligations
+            " ".join((term.code, *(f"{name}={value}" for name, value in sorted(term.parameters.items()))))
+            for term in claim.obligations
         )
-        return [self.past.sentence(b"", each) for each in claim.obligations]
+        return [self.past.sentence(b"", term) for term in claim.obligations]
 
     def results_of(self, group: ItemClass) -> list[Stored]:
         # Partitions of one asset that declare other columns are in other classes.
         of_asset = self._results.get(group.asset, ())
-        return [each for each in of_asset if group.index_of(each.body.partition) is not None]
+        return [record for record in of_asset if group.index_of(record.body.partition) is not None]
 
     def add_results(self, row: Row, results: list[Stored]) -> list[Stored]:
         """Add versions, and the records that take them back. Returns the versions."""
-        made = [each for each in results if each.header.outcome == "promoted"]
-        row.versions = tuple(each.id.hex() for each in made)
-        later = (each.header for each in results if each.header.outcome != "promoted")
-        row.taken_back = in_order(f"{each.outcome} {each.subject[0].hex()}" for each in later)
-        return made
+        versions = [record for record in results if record.header.outcome == "promoted"]
+        row.versions = tuple(version.id.hex() for version in versions)
+        later = (record.header for record in results if record.header.outcome != "promoted")
+        row.taken_back = in_order(f"{header.outcome} {header.subject[0].hex()}" for header in later)
+        return versions
 
 
 def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
-    said, header = matter.root, matter.root.header
+    root, header = matter.root, matter.root.header
     outcome, who = (
-        ABOUT_COPIES[said.body.claim, str(header.outcome)],
-        past.approver(said) or past.signer(said),
+        ABOUT_COPIES[root.body.claim, str(header.outcome)],
+        past.approver(root) or past.signer(root),
     )
-    made = next((each for each in matter.about if each.header.kind == "actuation"), None)
+    version = next((record for record in matter.about if record.header.kind == "actuation"), None)
     row = Row(
         at=date_of(header.at),
-        outcome="result_approved" if outcome == "copy_approved" and said.body.shown else outcome,
+        outcome="result_approved" if outcome == "copy_approved" and root.body.shown else outcome,
         asset="an asset that is not held",
         member=header.member,
-        recipient=str(said.body.parameters.get(MEMBER, "")),
+        recipient=str(root.body.parameters.get(MEMBER, "")),
         realm=header.realm,
-        record=said.id.hex(),
-        rows_made=0 if made is not None else None,
+        record=root.id.hex(),
+        rows_made=0 if version is not None else None,
     )
-    if made is not None and (state := made.header.governance) is not None:
-        epoch = getattr(getattr(past.find(made.body.permit), "body", None), "epoch", b"")
-        row.asset, row.purpose, row.owners = assets_as_written(made.body.asset), state.purpose, state.owners
-        row.classes = in_order(_classes(past, epoch, made.body.asset, state, made.body.content.columns))
-        row.versions = (made.id.hex(),)
-        row.rows_made = None if made.body.content.media_type in PADDED else 0
+    if version is not None and (state := version.header.governance) is not None:
+        epoch = getattr(getattr(past.find(version.body.permit), "body", None), "epoch", b"")
+        row.asset, row.purpose, row.owners = (
+            assets_as_written(version.body.asset),
+            state.purpose,
+            state.owners,
+        )
+        row.classes = in_order(_classes(past, epoch, version.body.asset, state, version.body.content.columns))
+        row.versions = (version.id.hex(),)
+        row.rows_made = None if version.body.content.media_type in PADDED else 0
     if outcome == "copied":
         row.own_word = f"Only {header.member} says that the copy was made."
         row.approved_by = in_order(map(past.approver, matter.approvals()))
     elif outcome == "deleted":
-        is_own, files = said.body.parameters.get("place") == STORE, said.body.parameters.get("files")
+        is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
         did = f"deleted its files ({files})" if files else FOUND_NO_FILE
         row.recipient, row.own_word = "" if is_own else EVERYBODY, f"Only {header.member} says so."
         row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
     elif outcome == "looked":
         row.looked_by = (who,)
     elif outcome != "result_waits":
-        row.taken_back = in_order(f"revoked {date_of(each.header.at)}" for each in revocations)
+        row.taken_back = in_order(f"revoked {date_of(record.header.at)}" for record in revocations)
         if outcome == "result_declined":
-            row.declined_by, row.text = (who,), _reason(said, past)
+            row.declined_by, row.text = (who,), _reason(root, past)
         else:
-            row.approved_by, row.text = (who,), f"The approval holds until {date_of(said.body.not_after)}."
-    if made is not None and row.outcome in ("result_approved", "result_declined"):
-        is_same = said.body.shown in (None, made.body.content.digest)
-        if not (is_same and header.member == made.member and past.approver(said)):
+            row.approved_by, row.text = (who,), f"The approval holds until {date_of(root.body.not_after)}."
+    if version is not None and row.outcome in ("result_approved", "result_declined"):
+        is_same = root.body.shown in (None, version.body.content.digest)
+        if not (is_same and header.member == version.member and past.approver(root)):
             _add_text(
                 row,
                 "This answer counts for nothing: it is not by an approver of the writer, or names other content.",

@@ -36,20 +36,20 @@ def is_hidden(row: Row, shown: Sequence[Row]) -> bool:
     """Whether the rows of an asset in the first form lack a row of today, or contradict it."""
     if row.answer:
         return not any(
-            {*row.approved_by} <= {*each.approved_by} and {*row.declined_by} <= {*each.declined_by}
-            for each in shown
+            {*row.approved_by} <= {*old.approved_by} and {*row.declined_by} <= {*old.declined_by}
+            for old in shown
         )
-    return not any((each.decision, each.versions) == (row.decision, row.versions) for each in shown)
+    return not any((old.decision, old.versions) == (row.decision, row.versions) for old in shown)
 
 
 def _revocations(record: Stored, matter: Matter) -> list[Stored]:
     """The revocations of a record by any key of its organization."""
     return [
-        each
-        for each in matter.about
-        if each.header.kind == "revocation"
-        and record.id in each.header.subject
-        and each.header.member == record.header.member
+        other
+        for other in matter.about
+        if other.header.kind == "revocation"
+        and record.id in other.header.subject
+        and other.header.member == record.header.member
     ]
 
 
@@ -59,8 +59,8 @@ class _FirstRequest(Request):
             self.decisions,
             key=lambda decision: (decision.header.kind == "permit", decision.header.at, decision.id),
         )
-        permits = [each for each in ordered if each.header.kind == "permit"]
-        claiming = {claim.index: each for each in permits for claim in each.body.claims}
+        permits = [decision for decision in ordered if decision.header.kind == "permit"]
+        claiming = {claim.index: permit for permit in permits for claim in permit.body.claims}
         for index, group in enumerate(self.intent.body.classes):
             decision = claiming.get(index) or (ordered[-1] if ordered else None)
             row = self.judged(index, group, decision)
@@ -86,5 +86,5 @@ class _FirstRequest(Request):
         row.text = " ".join(filter(None, (row.text, *declined.values())))
 
     def _add_all_results(self, row: Row, group: ItemClass) -> None:
-        made = self.add_results(row, self.results_of(group))
-        row.rows_made = sum(each.body.content.rows for each in made)
+        versions = self.add_results(row, self.results_of(group))
+        row.rows_made = sum(version.body.content.rows for version in versions)

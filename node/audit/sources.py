@@ -47,15 +47,15 @@ class Sources:
         name = next(reversed(self.past.epochs.values())).coalition_name
         return {"member": self.past.member, "coalition": name, "made": self.past.now}
 
-    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, told: OnProgress) -> None:
+    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, progress: OnProgress) -> None:
         """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
         own = self.past.member
         epochs = list(self.past.epochs.values())
-        members = [{each.id for each in epoch.members} for epoch in epochs]
-        has_others, has_partners = self.hand.home.has_several, any(each != {own} for each in members)
+        members = [{member.id for member in epoch.members} for epoch in epochs]
+        has_others, has_partners = self.hand.home.has_several, any(ids != {own} for ids in members)
         coverage.uncovered = uncovered(self.store, since, has_others=has_others, has_partners=has_partners)
         coverage.uncovered += undone(self.hand.home, since)
-        joined = next((number for number, each in enumerate(members) if own in each), 0)
+        joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
         # An epoch holds from its draft at the earliest.
         first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
@@ -63,7 +63,7 @@ class Sources:
             coverage.unasked[member] = "it has left the coalition"
 
         def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
-            told(f"asking {member} for its votes", 0, 0)
+            progress(f"asking {member} for its votes", 0, 0)
             try:
                 return self.node.votes_checked(member, since, before, place)
             except NodeError:
@@ -85,7 +85,7 @@ class Sources:
         home, config = self.hand.home, self.hand.config()
         seed = load_seed(home.key(NODE_KEY))
         signer = SigningKey.from_seed(seed)
-        certificates = (each.signed() for each in self.store.governance("node_certificate"))
+        certificates = (record.signed() for record in self.store.governance("node_certificate"))
         certificate = certificate_for(certificates, config.node, signer.public)
         if certificate is None:
             raise ConfigError(f"the store has no certificate for {home.key(NODE_KEY)}: start the node once")
@@ -106,7 +106,7 @@ def checkpoint(hand: Hand) -> Checkpointed:
     except NodeError:
         # The node is stopped, or of an earlier release. A reader knows the members, but not the other witnesses.
         config = hand.config()
-        named = [each.key.partition("+")[0] for each in config.witness_outside]
+        named = [witness.key.partition("+")[0] for witness in config.witness_outside]
         if config.witness_partners and hand.home.has_several and len(hand.coalition().members) == 1:
             named.append("The partners")
         return {"cosigned": [], "problems": dict.fromkeys(named, "the node does not run")}
@@ -141,7 +141,7 @@ def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
     def fetch(ids: Sequence[bytes]) -> None:
         # Rows say so if their records stay missing.
         with suppress(NodeError):
-            node.fetch([each.hex() for each in ids])
+            node.fetch([record_id.hex() for record_id in ids])
 
     with history(hand.home.store_at(config.store), coalition) as store:
         past = PastGovernance(store.find, config.member, now(), names=names)

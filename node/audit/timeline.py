@@ -76,7 +76,7 @@ class Arrival(msgspec.Struct, frozen=True):
 
 def is_of_timeline(kind: str, subject: Sequence[bytes]) -> bool:
     """Whether `timeline_of` needs a record, by its header."""
-    return kind in _LOGGED or (kind == "observation" and any(each in CONTROLS for each in subject))
+    return kind in _LOGGED or (kind == "observation" and any(digest in CONTROLS for digest in subject))
 
 
 def timeline_of(
@@ -89,8 +89,8 @@ def timeline_of(
         past: it also finds the records that these revoke or suspend, and the authority over all of them.
         arrivals: by the id of a record, in hex.
     """
-    controls = [each for each in records if is_control(each, past)]
-    events = [*_of_log(controls), *_taken_back(records, past, since, before)]
+    controls = [record for record in records if is_control(record, past)]
+    events = [*_log_events(controls), *_revocation_events(records, past, since, before)]
     changes = list(_audit_modes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditMode()), *changes], changes, strict=False):
         what = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
@@ -100,7 +100,7 @@ def timeline_of(
             else f"Audit mode {'began for' if what == 'begins' else 'changed to'} {_assets(mode)}."
         )
         events.append(_event(record, f"audit_mode_{what}", text))
-    places = {each.id.hex(): place for place, each in enumerate(records)}
+    places = {record.id.hex(): place for place, record in enumerate(records)}
     observed, lacking = (
         list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
         for spans in (_observed_spans(controls, changes, before), _lacking_spans(controls))
@@ -110,10 +110,10 @@ def timeline_of(
             Doubt(f"This list leaves out {more} more of the times in audit mode.", ("enforced",))
         ]
     # The first log begins before it takes the epochs that are older than itself.
-    begun = min((each.header.at for each in controls), default=0)
-    places |= {each.id.hex(): -1 for each in records if each.id in past.epochs and each.header.at < begun}
-    shown = [each for each in events if since <= each.at < before]
-    for event in _of_rules(records, past):
+    begun = min((control.header.at for control in controls), default=0)
+    places |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < begun}
+    shown = [event for event in events if since <= event.at < before]
+    for event in _rule_events(records, past):
         arrival = arrivals.get(event.record, Arrival())
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
@@ -141,20 +141,20 @@ def is_control(record: Stored, past: PastGovernance) -> bool:
         return False
     authority = past.find(record.authority)
     is_of_node = authority is None or not isinstance(authority.body, Credential)
-    return is_of_node and [CONTROLS.get(each) for each in record.header.subject] == [record.body.claim]
+    return is_of_node and [CONTROLS.get(digest) for digest in record.header.subject] == [record.body.claim]
 
 
-def _of_log(controls: Sequence[Stored]) -> Iterator[Event]:
+def _log_events(controls: Sequence[Stored]) -> Iterator[Event]:
     for control in controls:
-        claim, said = control.body.claim, control.body.parameters
+        claim, values = control.body.claim, control.body.parameters
         if claim == "log_begins":
-            yield _event(control, claim, _BEGINS.get(said.get("cause"), _BEGINS["start"]))
-        if number_in(said, "restored"):
+            yield _event(control, claim, _BEGINS.get(values.get("cause"), _BEGINS["start"]))
+        if number_in(values, "restored"):
             yield _event(control, "restore", _restored(control))
         if claim == "records_lost":
             yield _event(control, claim, _lost(control))
         if claim == "pruned":
-            count, limit = number_in(said, "records"), date_of(number_in(said, "before"))
+            count, limit = number_in(values, "records"), date_of(number_in(values, "before"))
             yield _event(
                 control, claim, f"Records from before {limit} were pruned, {count} of them in the log."
             )
@@ -177,22 +177,22 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
     ends: dict[object, tuple[int, int]] = {}
     log, last = None, 0
     for control in controls:
-        claim, said, at = control.body.claim, control.body.parameters, control.header.at
-        pruned = max(pruned, number_in(said, "before" if claim == "pruned" else "pruned"))
-        if said.get("earlier"):
+        claim, values, at = control.body.claim, control.body.parameters, control.header.at
+        pruned = max(pruned, number_in(values, "before" if claim == "pruned" else "pruned"))
+        if values.get("earlier"):
             text = f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets."
             yield 0, at, Doubt(text, ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(said.get("log"), (0, max(at, last))), Doubt(_lost(control))
+            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_lost(control))
         if claim == "log_begins":
-            backup, restored = number_in(said, "backup"), number_in(said, "restored")
+            backup, restored = number_in(values, "backup"), number_in(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
-            log, when = said.get("log"), date_of(at)
+            log, when = values.get("log"), date_of(at)
             if restored:
                 yield min(backup, restored, at), max(backup, restored, at), Doubt(_restored(control))
-            if said.get("cause") == "lost":
+            if values.get("cause") == "lost":
                 yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
-            if said.get("cause") == "upgrade":
+            if values.get("cause") == "upgrade":
                 yield (
                     0,
                     at,
@@ -204,8 +204,8 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
 
 def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode]]:
     """Each change of audit mode, with the last record that states it."""
-    records, earlier = [each for each in controls if each.body.claim == "audit_mode"], AuditMode()
-    for record, mode in zip(records, audit_modes(each.body.parameters for each in records), strict=True):
+    records, earlier = [control for control in controls if control.body.claim == "audit_mode"], AuditMode()
+    for record, mode in zip(records, audit_modes(r.body.parameters for r in records), strict=True):
         if mode is not None and mode != earlier:
             yield record, (earlier := mode)
 
@@ -214,10 +214,10 @@ def _observed_spans(
     controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int
 ) -> Iterator[tuple[int, int, Doubt]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
-    times = [max(each.header.at, number_in(each.body.parameters, "latest")) for each in controls]
-    latest = dict(zip((each.id for each in controls), accumulate(times, max), strict=True))
-    backwards = accumulate((each.header.at for each in reversed(controls)), min)
-    earliest = dict(zip((each.id for each in reversed(controls)), backwards, strict=True))
+    times = [max(control.header.at, number_in(control.body.parameters, "latest")) for control in controls]
+    latest = dict(zip((control.id for control in controls), accumulate(times, max), strict=True))
+    backwards = accumulate((control.header.at for control in reversed(controls)), min)
+    earliest = dict(zip((control.id for control in reversed(controls)), backwards, strict=True))
     for (record, mode), (end, _) in zip(changes, [*changes[1:], (None, None)], strict=False):
         if mode != AuditMode():
             first = earliest[record.id]
@@ -235,35 +235,35 @@ def _assets(mode: AuditMode) -> str:
     return ", and for ".join(filter(None, (named, others if mode.others else "")))
 
 
-def _of_rules(records: Sequence[Stored], past: PastGovernance) -> Iterator[Event]:
+def _rule_events(records: Sequence[Stored], past: PastGovernance) -> Iterator[Event]:
     owners: dict[str, object] = {}
     for record in records:
         body = record.body
         if record.header.kind == "owner_policy":
             # An organization signs its policy again after a change of its key.
-            said = (body.consents, body.rules)
-            if owners.get(record.member) != said:
+            terms = (body.consents, body.rules)
+            if owners.get(record.member) != terms:
                 yield _event(record, "rules", f"{record.member} signed its owner's policy.")
-            owners[record.member] = said
+            owners[record.member] = terms
         elif record.id in past.epochs:
             previous, version = (
                 past.epochs.get(body.previous),
                 f"Configuration version {past.number(record.id)} was drafted. It",
             )
-            now, then = (
-                {str(one.id) for one in (epoch.members if epoch else ())} for epoch in (body, previous)
-            )
+            now, then = ({str(m.id) for m in (epoch.members if epoch else ())} for epoch in (body, previous))
             moves = (("adds", now - then), ("removes", then - now))
             if words := " and ".join(f"{verb} {', '.join(sorted(who))}" for verb, who in moves if who):
                 yield _event(record, "members", f"{version} {words}.")
-            keys = {one.id: one.keys for one in (previous.members if previous else ())}
-            if who := [one.id for one in body.members if keys.get(one.id, one.keys) != one.keys]:
+            keys = {m.id: m.keys for m in (previous.members if previous else ())}
+            if who := [m.id for m in body.members if keys.get(m.id, m.keys) != m.keys]:
                 yield _event(record, "members", f"{version} changes the keys of {', '.join(who)}.")
             if previous is not None and previous.governing() != body.governing():
                 yield _event(record, "rules", f"{version} changes the rules.")
 
 
-def _taken_back(records: Sequence[Stored], past: PastGovernance, since: int, before: int) -> Iterator[Event]:
+def _revocation_events(
+    records: Sequence[Stored], past: PastGovernance, since: int, before: int
+) -> Iterator[Event]:
     against: defaultdict[bytes, list[Stored]] = defaultdict(list)
     for record in records:
         if record.header.kind in TAKING_BACK and since <= record.header.at < before:
@@ -274,11 +274,11 @@ def _taken_back(records: Sequence[Stored], past: PastGovernance, since: int, bef
         target = past.find(subject)
         if target is None:
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
-            for record in (one for one in adverse if one.authority is None):
+            for record in (record for record in adverse if record.authority is None):
                 kind = with_article(record.header.kind)
                 text = f"{record.member} signed {kind} of {subject.hex()[:16]}, which the node lacks."
                 yield _event(record, record.header.kind, text)
         elif target.header.kind != "intent":
-            for finding in (one for one in findings.behind([target], 0) if one.target.id == subject):
+            for finding in (f for f in findings.behind([target], 0) if f.target.id == subject):
                 text = finding.sentence(past).removeprefix("Found since: ")
                 yield _event(finding.said, finding.said.header.kind, text[0].upper() + text[1:])

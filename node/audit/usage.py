@@ -74,17 +74,17 @@ class Dispute(msgspec.Struct):
 
 def lines_of(store: History, past: PastGovernance, since: int, before: int) -> list[Line]:
     """The versions of a period that a store holds, by member, credential and asset."""
-    found: dict[tuple[str, str, str], Line] = {}
-    for made in store.between("actuation", since, before):
-        if made.header.outcome == "promoted":
-            credential = made.body.metering.authority
-            key = (made.header.member, credential.hex(), assets_as_written(made.body.asset))
-            if key not in found:
-                found[key] = Line(
+    lines: dict[tuple[str, str, str], Line] = {}
+    for version in store.between("actuation", since, before):
+        if version.header.outcome == "promoted":
+            credential = version.body.metering.authority
+            key = (version.header.member, credential.hex(), assets_as_written(version.body.asset))
+            if key not in lines:
+                lines[key] = Line(
                     member=key[0], credential=key[1], holder=past.holder(credential)[0], asset=key[2]
                 )
-            found[key].add(made)
-    return [found[key] for key in sorted(found)]
+            lines[key].add(version)
+    return [lines[key] for key in sorted(lines)]
 
 
 def _sheet(lines: list[Line]) -> bytes:
@@ -109,7 +109,7 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
         raise wrong(f"the statement is about usage, and lists {name}")
     with (folder / LINES).open("rb") as file:
         lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
-    named = [made for line in lines for made, _ in line.records]
+    named = [version for line in lines for version, _ in line.records]
     if len(set(named)) < len(named) or any(line.materializations != len(line.records) for line in lines):
         raise wrong(f"{LINES} counts other versions than it names, or names one twice")
     if len({line.key() for line in lines}) < len(lines) or (folder / CSV).read_bytes() != _sheet(lines):
@@ -122,12 +122,12 @@ def disputes(
 ) -> tuple[list[Dispute], int]:
     """The lines that a store contradicts, and the number of versions of which it holds only the request."""
     own = {line.key(): line for line in lines_of(store, past, usage.since, usage.before)}
-    stated, found, requested = {line.key(): line for line in lines}, list[Dispute](), 0
+    stated, disputed, requested = {line.key(): line for line in lines}, list[Dispute](), 0
     for key in sorted(own.keys() | stated.keys()):
         here, line = own.get(key), stated.get(key)
         held = dict(here.records) if here is not None else {}
         named = dict(line.records) if line is not None else {}
-        reasons = dict(_unheld(store, past.member, key, named, held))
+        reasons = dict(_objections(store, past.member, key, named, held))
         requested += len(named.keys() - held.keys()) - len(reasons)
         if key[0] == usage.member:
             # The signer holds only some versions of other members.
@@ -137,31 +137,31 @@ def disputes(
                 named, f"the records of the line have {here.rows} rows and {here.size} bytes"
             )
         if reasons:
-            found.append(Dispute(*key, dict(sorted(reasons.items()))))
-    return found, requested
+            disputed.append(Dispute(*key, dict(sorted(reasons.items()))))
+    return disputed, requested
 
 
-def _unheld(
+def _objections(
     store: History, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
 ) -> Iterator[tuple[str, str]]:
     """Reasons against versions that a line names, and that the payer has not in the same line."""
     counted = Counter(held.values())
-    for made, intent in (each for each in named.items() if each[0] not in held):
+    for version_id, intent in (pair for pair in named.items() if pair[0] not in held):
         if len(store.read) > READ_MAX:
             store.read.clear()
         counted[intent] += 1
-        version, asked = _found(store, made), _found(store, intent)
+        version, asked = _found(store, version_id), _found(store, intent)
         if version is not None:
             is_version = isinstance(version.body, Actuation) and version.header.outcome == "promoted"
-            yield made, "it is of another line or time" if is_version else "it is no version"
+            yield version_id, "it is of another line or time" if is_version else "it is no version"
         elif key[0] == payer:
-            yield made, "this organization holds no such version of its own"
+            yield version_id, "this organization holds no such version of its own"
         elif asked is None or not isinstance(asked.body, Intent):
-            yield made, "this node holds neither the version nor its intent"
+            yield version_id, "this node holds neither the version nor its intent"
         elif counted[intent] > _slots(asked, key):
-            yield made, "its intent does not ask for it"
-        elif any(each.header.kind == "refusal" for each in store.about(asked.id)):
-            yield made, "its intent was refused"
+            yield version_id, "its intent does not ask for it"
+        elif any(record.header.kind == "refusal" for record in store.about(asked.id)):
+            yield version_id, "its intent was refused"
 
 
 def _slots(intent: Stored, key: tuple[str, str, str]) -> int:

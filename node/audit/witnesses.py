@@ -82,7 +82,7 @@ def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifi
     verdict.unwitnessed = stated.size - max((mark.place for mark in marks), default=0)
     verdict.confirmation = Confirmation(
         until=_confirmed_until(counted, folder, audit)
-        if _enclose(marks, audit)
+        if _covers_period(marks, audit)
         else dict.fromkeys(counted, 0),
         members=sorted(_members(verdict.epochs[-1:]) - {audit.member}),
         unconfirmed=sorted({str(mark.witness) for mark in verdict.marks if mark.witness} - keys),
@@ -106,7 +106,7 @@ def _counts_as(mark: Mark, verdict: Verdict, audit: Audit, named: Sequence[Verif
     return mark.member if mark.member in _members_since(verdict.epochs, mark.at) else ""
 
 
-def _enclose(marks: Sequence[Mark], audit: Audit) -> bool:
+def _covers_period(marks: Sequence[Mark], audit: Audit) -> bool:
     """Whether these marks alone show that the headers cover the period. The node can date its own marks at will."""
     stated = audit.log or Stated()
     if not marks or stated.headers is None:

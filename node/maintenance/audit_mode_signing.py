@@ -65,35 +65,35 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     Args:
         governed: the other keys of `governed.json`, if they may have changed.
     """
-    own = core.observed
-    if not isinstance(own, SignedAuditMode):
+    mode = core.observed
+    if not isinstance(mode, SignedAuditMode):
         return
-    wish, cores = own.wish(), core.coalitions.present()
+    wish, cores = mode.wish(), core.coalitions.present()
     state = (
         wish,
         core.clock.now() // DAY_S,
         [(core.holdings.epoch.number, len(core.policies)) for core in cores],
     )
-    if governed is None and state == own.followed:
+    if governed is None and state == mode.followed:
         return
-    noted = read_noted(own.home)
-    if state != own.followed or own.signed != wish:
-        earlier = Observed(tuple(noted.get("signed", ()))) if own.followed is None else own.signed
+    noted = read_noted(mode.home)
+    if state != mode.followed or mode.signed != wish:
+        earlier = Observed(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
         if core.coalitions.out or not all(map(_can_state, cores)):
             # The earlier state stays for as long as each log states it.
-            signed = earlier if all(_is_stated(each, earlier) for each in cores) else Observed()
+            signed = earlier if all(_is_stated(coalition, earlier) for coalition in cores) else Observed()
         else:
-            signed, home = wish, own.home
+            signed, home = wish, mode.home
             is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
             for coalition in filter(_can_state, core.coalitions):
                 _sign(coalition, wish, is_first=is_first and not controls(coalition.store, "audit_mode"))
-        for kept in (each.observed for each in core.coalitions):
+        for kept in (coalition.observed for coalition in core.coalitions):
             if isinstance(kept, SignedAuditMode):
                 kept.signed, kept.followed = signed, state
-    said = {**(governed or noted), "signed": list(own.signed.patterns)}
-    if (governed or noted) and said != noted:
+    content = {**(governed or noted), "signed": list(mode.signed.patterns)}
+    if (governed or noted) and content != noted:
         try:
-            write_file(own.home.governed, msgspec.json.encode(said))
+            write_file(mode.home.governed, msgspec.json.encode(content))
         except ConfigError as exc:
             # The next refresh tries again.
             log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
@@ -104,11 +104,11 @@ def _can_state(core: CoalitionCore) -> bool:
 
 
 def _statement(core: CoalitionCore, observed: Observed) -> AuditMode:
-    return AuditMode(*observed.under({rule.pattern for each in core.policies for rule in each.policy.assets}))
+    return AuditMode(*observed.under({rule.pattern for p in core.policies for rule in p.policy.assets}))
 
 
 def _is_stated(core: CoalitionCore, observed: Observed) -> bool:
-    *_, last = AuditMode(), *audit_modes(each.parameters for each in controls(core.store, "audit_mode"))
+    *_, last = AuditMode(), *audit_modes(body.parameters for body in controls(core.store, "audit_mode"))
     # The policies of a new epoch may arrive after it.
     return last == _statement(core, observed) if core.policies else last != AuditMode()
 
@@ -127,7 +127,7 @@ def _sign(core: CoalitionCore, wish: Observed, *, is_first: bool) -> None:
         return
     store, now, newest = core.store, core.clock.now(), core.log.newest()
     # A clock that was set back must not shorten the time in audit mode.
-    latest = max(now, newest.at if newest else 0, *(each.updated for each in store.observations()))
+    latest = max(now, newest.at if newest else 0, *(row.updated for row in store.observations()))
     beside = ({"latest": latest} if latest > now else {}) | ({"earlier": 1} if is_first else {})
     with store.batch(durable=True):
         for part in _statement(core, wish).parts():

@@ -189,13 +189,13 @@ def _entry(path: Path) -> FileEntry:
 
 
 def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> None:
-    said = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
-    if len(said) > MANIFEST_BYTES_MAX:
+    listing = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    if len(listing) > MANIFEST_BYTES_MAX:
         raise ConfigError(f"{len(paths)} files are too many for a backup: move old indexes out of subjects/")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
     with os.fdopen(descriptor, "wb") as out:
         with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
-            _add(archive, MANIFEST, len(said), manifest.made, io.BytesIO(said))
+            _add(archive, MANIFEST, len(listing), manifest.made, io.BytesIO(listing))
             for name, entry in manifest.files.items():
                 with paths[name].open("rb") as file:
                     _add(archive, name, entry.bytes, manifest.made, file)

@@ -57,13 +57,13 @@ class _Share:
     @cached_property
     def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
         """The starts by asset, partition and run, the oldest first."""
-        found: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
+        by_output: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
         for start in only(Start, self.records):
             body = start.body
             listed = (item.partition for group in self.groups(body.asset) for item in group.items)
             for partition in filter(body.covers, listed) if body.last else (body.partition,):
-                found[body.asset, partition, body.run.run].append(start)
-        return dict(found)
+                by_output[body.asset, partition, body.run.run].append(start)
+        return dict(by_output)
 
     def groups(self, asset: str) -> list[ItemClass]:
         return [group for group in self.intent.body.classes if group.asset == asset]
@@ -81,19 +81,19 @@ def repair_twins(core: CoalitionCore) -> None:
     cores = list(core.coalitions) if core.coalitions.are_several and not core.is_set_back else []
     steps: dict[frozenset[bytes], list[_Share]] = {}
     for coalition in cores:
-        _unharmed(coalition, "intent", partial(_end_undecided, coalition))
-        _unharmed(coalition, "start", partial(steps.update, _unfinished(coalition)))
+        _try_repair(coalition, "intent", partial(_end_undecided, coalition))
+        _try_repair(coalition, "start", partial(steps.update, _unfinished(coalition)))
     for shares in steps.values():
         for source, other in permutations(shares, 2):
-            _unharmed(other.core, "actuation", partial(_repair_versions, source, other))
-            _unharmed(other.core, "actuation", partial(_repair_discards, source, other))
+            _try_repair(other.core, "actuation", partial(_repair_versions, source, other))
+            _try_repair(other.core, "actuation", partial(_repair_discards, source, other))
         for other in shares[1:]:
-            _unharmed(other.core, "start", partial(_repair_starts, shares[0], other))
+            _try_repair(other.core, "start", partial(_repair_starts, shares[0], other))
     for coalition in cores:
-        _unharmed(coalition, "observation", partial(_repair_checks, coalition))
+        _try_repair(coalition, "observation", partial(_repair_checks, coalition))
 
 
-def _unharmed(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> None:
+def _try_repair(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> None:
     """Do one repair. Its failure stops neither another repair nor the node."""
     try:
         repair()
@@ -101,28 +101,28 @@ def _unharmed(core: CoalitionCore, kind: str, repair: Callable[[], object]) -> N
         log.warning("twin_missing", name=core.name, kind=kind, detail=str(exc))
 
 
-def _written(core: CoalitionCore, kind: str, asset: str) -> None:
+def _log_twin(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
 def _newest(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
     """The newest own records of a kind. They are not verified again."""
-    found = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
-    return [DecodedRecord(record, decode_body(record, form)) for record in found if record.body_bytes]
+    records = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
+    return [DecodedRecord(record, decode_body(record, form)) for record in records if record.body_bytes]
 
 
 def _end_undecided(core: CoalitionCore) -> None:
     """Withdraw the undecided intents whose step was not filed whole, has begun without them, or was refused."""
     for tracked in core.requester.under_way():
         intent = tracked.intent.id
-        others = [(each, i, each.store.intent(i)) for each, i in together(core, intent) if i != intent]
+        others = [(other, i, other.store.intent(i)) for other, i in together(core, intent) if i != intent]
         if tracked.standing not in UNDECIDED or not others:
             continue
         if any(row is None for *_, row in others):
             # A coalition that is not open may have the intent.
             if not core.coalitions.out:
                 filing.withdraw(core, intent)
-        elif any(filing.is_begun(each, i) for each, i, _ in others):
+        elif any(filing.is_begun(other, i) for other, i, _ in others):
             filing.withdraw(core, intent)
         elif all(row is not None and row.status in ("refused", "withdrawn") for *_, row in others):
             decisions.answer(core, intent)
@@ -130,113 +130,113 @@ def _end_undecided(core: CoalitionCore) -> None:
 
 def _unfinished(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
-    made = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
+    written = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
     begun = [(r.body.intent, r.body.asset, r.body.last or r.body.partition) for r in _newest(core, Start)]
-    for newest in (made, begun):
+    for newest in (written, begun):
         outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
         for intent, asset, partition in newest:
             outputs[intent].add((asset, partition))
         for intent, places in islice(outputs.items(), NEWEST_MAX):
             linked = together(core, intent)
-            asked = ((each, each.holdings.get(i, Intent)) for each, i in linked if len(linked) > 1)
-            shares = [_Share(each, record) for each, record in asked if record is not None]
-            if len(shares) > 1 and any(each.lacks(*place) for each in shares for place in places):
+            asked = ((other, other.holdings.get(i, Intent)) for other, i in linked if len(linked) > 1)
+            shares = [_Share(other, record) for other, record in asked if record is not None]
+            if len(shares) > 1 and any(share.lacks(*place) for share in shares for place in places):
                 yield frozenset(i for _, i in linked), shares
 
 
-def _start_in(other: _Share, source: _Share, made: Actuation) -> str:
+def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
     """The start in another coalition under which a twin is recorded, as `actuations` chooses it.
 
     Raises:
         Refused: `start_unknown`.
     """
-    started = source.core.holdings.get(made.start, Start)
-    found = other.starts.get((made.asset, made.partition, started.body.run.run)) if started else None
-    if not found:
-        raise Refused("start_unknown", f"the work on {made.asset} has no start there")
-    return found[-1].id.hex()
+    started = source.core.holdings.get(version.start, Start)
+    twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
+    if not twins:
+        raise Refused("start_unknown", f"the work on {version.asset} has no start there")
+    return twins[-1].id.hex()
 
 
 def _repair_versions(source: _Share, other: _Share) -> None:
-    promoted = (each for each in only(Actuation, source.records) if each.header.outcome == "promoted")
-    missing = [each for each in promoted if other.lacks(each.body.asset, each.body.partition)]
+    promoted = (record for record in only(Actuation, source.records) if record.header.outcome == "promoted")
+    missing = [record for record in promoted if other.lacks(record.body.asset, record.body.partition)]
     # An intent lists each asset after those that it is made from.
     order = [group.asset for group in source.intent.body.classes]
-    for asset in sorted({each.body.asset for each in missing}, key=order.index):
-        versions = [each for each in missing if each.body.asset == asset]
+    for asset in sorted({version.body.asset for version in missing}, key=order.index):
+        versions = [version for version in missing if version.body.asset == asset]
         withheld = _withheld(source, asset)
-        forms = [_form_of(each.body, other, _start_in(other, source, each.body)) for each in versions]
+        forms = [_form_of(v.body, other, _start_in(other, source, v.body)) for v in versions]
         actuations.record_twins(
             other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
         )
-        _written(other.core, "actuation", asset)
+        _log_twin(other.core, "actuation", asset)
         for version in versions:
             pass_on(source.core, version)
 
 
-def _form_of(made: Actuation, other: _Share, start: str) -> ActuationForm:
-    content = made.content
+def _form_of(version: Actuation, other: _Share, start: str) -> ActuationForm:
+    content = version.content
     return ActuationForm(
         other.intent.id.hex(),
         start,
-        made.asset,
+        version.asset,
         content.digest.hex(),
         content.size,
         content.media_type,
-        made.partition,
+        version.partition,
         content.rows,
         columns=list(map(column_as_written, content.columns)),
-        duration_ms=made.metering.duration_ms,
+        duration_ms=version.metering.duration_ms,
         bound_by=content.bound_by or "",
-        subjects=(made.subjects or b"").hex(),
-        pseudonym_keys=list(made.pseudonym_keys),
-        signature=made.signature,
-        seal=made.seal or b"",
+        subjects=(version.subjects or b"").hex(),
+        pseudonym_keys=list(version.pseudonym_keys),
+        signature=version.signature,
+        seal=version.seal or b"",
         salted=content.salted,
     )
 
 
 def _withheld(source: _Share, asset: str) -> dict[str, list[WithheldForm]]:
     """The rows that obligations took from the versions of an asset under an intent, by partition."""
-    found: defaultdict[str, list[WithheldForm]] = defaultdict(list)
+    forms: defaultdict[str, list[WithheldForm]] = defaultdict(list)
     for skip in count(0, QUERY_ROWS_MAX):
         page = source.core.store.withheld(asset, skip=skip, limit=QUERY_ROWS_MAX)
         for row in (row for _, row in page if row.intent == source.intent.id):
-            found[row.partition].append(WithheldForm(row.obligation, row.column, row.rows, list(row.values)))
+            forms[row.partition].append(WithheldForm(row.obligation, row.column, row.rows, list(row.values)))
         if not page or page[-1][0] < source.intent.header.at:
             break
-    return found
+    return forms
 
 
 def _repair_discards(source: _Share, other: _Share) -> None:
     def staged(share: _Share) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[Actuation]]]:
-        found = (each for each in only(Actuation, share.records) if each.header.outcome == "staged")
-        return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in found]
+        records = (record for record in only(Actuation, share.records) if record.header.outcome == "staged")
+        return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in records]
 
     held = Counter(key for key, _ in staged(other))
     for key, record in staged(source):
         held[key] -= 1
-        said = next(iter(verdicts_on(source.core, record)), None)
-        if held[key] >= 0 or said is None or not other.lacks(*key[:2]):
+        verdict = next(iter(verdicts_on(source.core, record)), None)
+        if held[key] >= 0 or verdict is None or not other.lacks(*key[:2]):
             continue
-        made = _form_of(record.body, other, _start_in(other, source, record.body))
-        content = made.intent, made.start, made.asset, made.digest, made.size, made.media_type
-        causes, has_passed = list(map(cause_form, said.body.checks)), said.header.outcome == "passed"
+        form = _form_of(record.body, other, _start_in(other, source, record.body))
+        content = form.intent, form.start, form.asset, form.digest, form.size, form.media_type
+        causes, has_passed = list(map(cause_form, verdict.body.checks)), verdict.header.outcome == "passed"
         actuations.discard_twin(
             other.core,
-            DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed),
-            salted=made.salted,
+            DiscardForm(*content, causes, form.partition, form.rows, passed=has_passed),
+            salted=form.salted,
         )
-        _written(other.core, "actuation", made.asset)
+        _log_twin(other.core, "actuation", form.asset)
 
 
 def _repair_starts(first: _Share, other: _Share) -> None:
     """Begin the outputs that only the first coalition has begun. No work has followed such a start."""
-    ended = {each.body.start for each in first.records if isinstance(each.body, Actuation)}
+    ended = {record.body.start for record in first.records if isinstance(record.body, Actuation)}
     missing: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for (asset, partition, run), begun in first.starts.items():
         twins = other.starts.get((asset, partition, run), [])
-        is_behind = len(twins) < len(begun) and all(each.header.at <= begun[-1].header.at for each in twins)
+        is_behind = len(twins) < len(begun) and all(twin.header.at <= begun[-1].header.at for twin in twins)
         if is_behind and begun[-1].id not in ended and other.lacks(asset, partition):
             missing[asset, run].append(partition)
     runs = sorted({run for *_, run in first.starts})
@@ -244,30 +244,30 @@ def _repair_starts(first: _Share, other: _Share) -> None:
         starts.start_twin(
             other.core, StartForm(other.intent.id.hex(), asset, partition, run, runs, also=also)
         )
-        _written(other.core, "start", asset)
+        _log_twin(other.core, "start", asset)
 
 
 def _repair_checks(core: CoalitionCore) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
-    results = (each.header for each in _newest(core, Observation) if each.body.claim == ASSET_CHECK)
+    results = (record.header for record in _newest(core, Observation) if record.body.claim == ASSET_CHECK)
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
-        made = core.holdings.get(version, Actuation)
-        if made is None:
+        record = core.holdings.get(version, Actuation)
+        if record is None:
             continue
-        for other, twin in core.coalitions.twins(core, made):
+        for other, twin in core.coalitions.twins(core, record):
             there = checks_of(other, twin)
-            for check, observations in checks_of(core, made).items():
+            for check, observations in checks_of(core, record).items():
                 if (last := _last_beyond(observations, there.get(check, []))) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
                     place, passed = twin.body.partition, last.header.outcome == "passed"
                     checked(other, CheckForm(twin.body.asset, twin.id.hex(), check, passed, place, severity))
-                    _written(other, "observation", twin.body.asset)
+                    _log_twin(other, "observation", twin.body.asset)
 
 
 def _last_beyond(
     results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
     """The newest result of which the twin has fewer, unless the twin has a later result."""
-    more = Counter(each.header.outcome for each in results) - Counter(each.header.outcome for each in twins)
+    more = Counter(check.header.outcome for check in results) - Counter(twin.header.outcome for twin in twins)
     last = max((r for r in results if r.header.outcome in more), key=lambda r: r.header.at, default=None)
-    return last if last is not None and all(each.header.at <= last.header.at for each in twins) else None
+    return last if last is not None and all(twin.header.at <= last.header.at for twin in twins) else None

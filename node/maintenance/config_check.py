@@ -48,7 +48,7 @@ def check_home(home: Home) -> CheckedHome:
         ConfigError: something is wrong. The message says what to do, and names file, line and key if there are any.
     """
     home.require_private()
-    _require_there(home)
+    _require_files(home)
     document = read_toml(home.config, CONFIG_BYTES_MAX)
     config = config_in(document)
     for name in (NODE_KEY, TRANSPORT_KEY):
@@ -80,7 +80,7 @@ def check_home(home: Home) -> CheckedHome:
     )
 
 
-def _require_there(home: Home) -> None:
+def _require_files(home: Home) -> None:
     """Check that the files of a home exist. The error names the command that makes the missing file again."""
     remedies = {
         home.config: "`comity node init` creates a node directory",
@@ -141,8 +141,8 @@ def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tupl
     load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
     trusted_by_workers(home, config, 0)
     missing = sorted(set(config.workers_names) - hosts_in(server_certificate(home, config)))
-    said = f"the certificate {files[0]} is not valid for {', '.join(missing)}"
-    return (str(document.error(("workers", "names"), said)),) if missing else ()
+    problem = f"the certificate {files[0]} is not valid for {', '.join(missing)}"
+    return (str(document.error(("workers", "names"), problem)),) if missing else ()
 
 
 def _login_warnings(home: Home, config: Config, document: TomlDocument) -> tuple[str, ...]:
@@ -159,7 +159,7 @@ def _purpose_warnings(file: CoalitionFile, config: Config, document: TomlDocumen
     known = names_of_file(file)
     if known is None or not config.purpose:
         return []
-    return [str(document.error(("purpose",), each)) for each in known.purpose_warnings([config.purpose])]
+    return [str(document.error(("purpose",), text)) for text in known.purpose_warnings([config.purpose])]
 
 
 def _peer_warnings(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:

@@ -28,18 +28,18 @@ SELECT origin, key, (
 record was witnessed, or written before the store was found to be a copy."""
 
 
-def _stopped(home: Home, config: Config) -> list[tuple[str, bytes, int]]:
-    found: list[tuple[str, bytes, int]] = []
+def _stopped_logs(home: Home, config: Config) -> list[tuple[str, bytes, int]]:
+    logs: list[tuple[str, bytes, int]] = []
     for place in home.coalitions():
         # The store may be missing, or of a release without logs.
         with suppress(StoreError), reading(place.store_at(config.store)) as connection:
-            found += connection.execute(_STOPPED)
-    return found
+            logs += connection.execute(_STOPPED)
+    return logs
 
 
 def is_set_back(home: Home, config: Config, key: bytes) -> bool:
     """Whether a node's key, given by its id, must sign nothing more. The node may run, and need not."""
-    return any(signer == key for _, signer, _ in _stopped(home, config))
+    return any(signer == key for _, signer, _ in _stopped_logs(home, config))
 
 
 def note_set_back(home: Home, config: Config, key: bytes) -> bool:
@@ -48,8 +48,8 @@ def note_set_back(home: Home, config: Config, key: bytes) -> bool:
     Raises:
         ConfigError: as `note_restore`.
     """
-    noted = {origin for each in read_restores(home) for origin in each.set_back}
-    new = {log: at for log, signer, at in _stopped(home, config) if signer != key and log not in noted}
+    noted = {origin for restore in read_restores(home) for origin in restore.set_back}
+    new = {log: at for log, signer, at in _stopped_logs(home, config) if signer != key and log not in noted}
     if new:
         note_restore(home, min(new.values()), tuple(new))
     return bool(new)

@@ -38,23 +38,23 @@ _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
 
 def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
-    every: dict[Home, HomeCoalition] = {}
+    coalitions: dict[Home, HomeCoalition] = {}
     out: dict[Home, tuple[str, str]] = {}
     # The checks of the files say what is wrong with them.
     with suppress(ConfigError, OSError):
-        every, out = (belongings(home), problems(home)) if home.has_several else (every, out)
-    if not every:
+        coalitions, out = (belongings(home), problems(home)) if home.has_several else (coalitions, out)
+    if not coalitions:
         return _examine(home, clock, environment)
-    listed = list(every.values())
-    names, parts = {place: label(each, listed) for place, each in every.items()}, present(listed)
-    sound = [place for place, each in every.items() if each in parts and place not in out]
-    by_place = {place: _examine(place, clock, environment) for place in sound or [*every][:1]}
+    listed = list(coalitions.values())
+    names, parts = {place: label(entry, listed) for place, entry in coalitions.items()}, present(listed)
+    sound = [place for place, entry in coalitions.items() if entry in parts and place not in out]
+    by_place = {place: _examine(place, clock, environment) for place in sound or [*coalitions][:1]}
     if len(parts) > 1:
         by_place = {
-            place: [replace(each, command=for_coalition(each.command, names[place])) for each in findings]
+            place: [replace(f, command=for_coalition(f.command, names[place])) for f in findings]
             for place, findings in by_place.items()
         }
-    found = [
+    merged = [
         finding
         if all(finding in others for others in by_place.values())
         else replace(finding, about=f"{finding.about} in {names[place]}".lstrip())
@@ -62,31 +62,31 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
         for finding in findings
     ]
     for place, (_, problem) in out.items():
-        found += [replace(each, about=f"in {names[place]}") for each in _why_out(place, problem, clock)]
-    for place, belonging in every.items():
+        merged += [replace(cause, about=f"in {names[place]}") for cause in _why_out(place, problem, clock)]
+    for place, belonging in coalitions.items():
         if belonging.part == "left" and belonging not in parts and not place.left.exists():
-            said = "this organization is not a member in the coalition's newest epoch. If that is right, confirm it"
+            text = "this organization is not a member in the coalition's newest epoch. If that is right, confirm it"
             leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
-            found.append(warning("membership", said, leave, about=f"in {names[place]}"))
-    return sorted(dict.fromkeys(found), key=lambda finding: CHECKS.index(finding.check))
+            merged.append(warning("membership", text, leave, about=f"in {names[place]}"))
+    return sorted(dict.fromkeys(merged), key=lambda finding: CHECKS.index(finding.check))
 
 
 def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     """The findings of a coalition that is out. The node has not opened its store, even if it runs."""
     examined = Examination(home, clock, {}, entered=True)
     checks = (doctor_home.settings, doctor_home.keys, *doctor_home.CHECKS_OF_COALITION, doctor_machine.store)
-    found = [each for check in checks for each in check(examined)]
-    reasons = [each for each in found if each.check in _OF_ONE_OUT and each.verdict == "wrong"]
-    said = f"it is out, and the steps that it covers wait: {problem}. Fix that, and restart the node"
-    return [wrong("coalition", said), *reasons]
+    findings = [finding for check in checks for finding in check(examined)]
+    reasons = [f for f in findings if f.check in _OF_ONE_OUT and f.verdict == "wrong"]
+    text = f"it is out, and the steps that it covers wait: {problem}. Fix that, and restart the node"
+    return [wrong("coalition", text), *reasons]
 
 
 def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     examined = Examination(home, clock, environment)
-    found = [*doctor_home.home(examined)]
+    findings = [*doctor_home.home(examined)]
     if not examined.entered:
         return [
-            *found,
+            *findings,
             *(not_tried(name, "it needs a node directory that this user can read") for name in CHECKS[1:]),
         ]
     checks: tuple[Check, ...] = (
@@ -102,5 +102,5 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
         *doctor_node.CHECKS,
         doctor_home.published,
     )
-    found += [finding for check in checks for finding in check(examined)]
-    return sorted(found, key=lambda finding: CHECKS.index(finding.check))
+    findings += [finding for check in checks for finding in check(examined)]
+    return sorted(findings, key=lambda finding: CHECKS.index(finding.check))

@@ -59,16 +59,16 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
     place = examined.home
     if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_free()):
-        said = (
+        text = (
             f"there is no node directory at {place.path}. If your node is elsewhere, name its directory with --home."
             " If the directory was lost, restore a backup. Only for a new node, run this"
         )
-        yield wrong("home", said, f"comity node init --member DOMAIN {place.word}")
+        yield wrong("home", text, f"comity node init --member DOMAIN {place.word}")
         return
     if not os.access(place.path, os.R_OK | os.X_OK):
         owner = f"#{place.path.stat().st_uid}"
-        said = f"this user cannot read {place.path}: run the node and the doctor as its owner, user {owner}"
-        yield wrong("home", said, f"sudo -u '{owner}' comity node doctor --home {place.path}")
+        text = f"this user cannot read {place.path}: run the node and the doctor as its owner, user {owner}"
+        yield wrong("home", text, f"sudo -u '{owner}' comity node doctor --home {place.path}")
         return
     examined.entered = True
     try:
@@ -122,8 +122,8 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
         yield _remembered_key(examined.home)
         return
     if has_dropped_key(examined.home):
-        said = "the node directory holds a key that the organization has dropped in all its coalitions"
-        yield warning("organization_key", said, f"rm {word(path)}")
+        text = "the node directory holds a key that the organization has dropped in all its coalitions"
+        yield warning("organization_key", text, f"rm {word(path)}")
         return
     try:
         encrypted = is_encrypted(path)
@@ -133,11 +133,11 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
     if encrypted:
         yield ok("organization_key", "it is in the node directory, encrypted")
         return
-    said = (
+    text = (
         "it is in the node directory, not encrypted: anybody who copies it can sign for the organization. A running"
         " node never needs it. Move it, and name it with --organization-key FILE when a command asks for it"
     )
-    yield warning("organization_key", said, f"mv {word(path)} FOLDER")
+    yield warning("organization_key", text, f"mv {word(path)} FOLDER")
 
 
 def _remembered_key(home: Home) -> DoctorFinding:
@@ -149,10 +149,10 @@ def _remembered_key(home: Home) -> DoctorFinding:
         return warning("organization_key", str(exc), cure)
     if entry is None:
         return ok("organization_key", "it is not in the node directory: a running node never needs it")
-    said = f"it is in no file of the node directory, and has the suite {entry.key.suite}: a running node never needs it"
+    text = f"it is in no file of the node directory, and has the suite {entry.key.suite}: a running node never needs it"
     if not is_confirmed(home, entry):
-        said += ". This user has not confirmed its remembered address, so commands ask before they use it"
-    return ok("organization_key", said)
+        text += ". This user has not confirmed its remembered address, so commands ask before they use it"
+    return ok("organization_key", text)
 
 
 def tokens(examined: Examination) -> Iterator[DoctorFinding]:
@@ -178,7 +178,7 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the card, which others get, has the same names and keys as the home."""
     restore = f"tar xf BACKUP -C {examined.home.word} card.toml"
     try:
-        said = read_card(examined.home.card)
+        on_card = read_card(examined.home.card)
     except ConfigError as exc:
         yield wrong("card", exc, restore)
         return
@@ -186,20 +186,20 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
     differs: list[str] = []
     # An interrupted renewal goes on. No backup has the node's key.
     mended = examined.renew
-    if NODE_KEY in examined.keys and said.node_key != examined.keys[NODE_KEY]:
+    if NODE_KEY in examined.keys and on_card.node_key != examined.keys[NODE_KEY]:
         differs.append("its node key differs from the one in keys/")
-    if TRANSPORT_KEY in examined.keys and said.transport_key != examined.keys[TRANSPORT_KEY].value:
+    if TRANSPORT_KEY in examined.keys and on_card.transport_key != examined.keys[TRANSPORT_KEY].value:
         differs.append("its transport key differs from the one in keys/")
         mended = f"rm {word(examined.home.key(TRANSPORT_KEY))} && {mended}"
-    if config is not None and (said.member, said.node) != (config.member, config.node):
-        differs.append(f"it names {said.node}, but node.toml names {config.node}")
+    if config is not None and (on_card.member, on_card.node) != (config.member, config.node):
+        differs.append(f"it names {on_card.node}, but node.toml names {config.node}")
         mended = restore
     if differs:
         yield wrong("card", "; ".join(differs), mended)
-    elif not said.addresses:
+    elif not on_card.addresses:
         yield ok("card", "it matches the keys, and has no address: this node only dials out")
     else:
-        yield ok("card", f"it matches the keys, and lists {', '.join(said.addresses)}")
+        yield ok("card", f"it matches the keys, and lists {', '.join(on_card.addresses)}")
 
 
 # The coalition
@@ -209,8 +209,8 @@ def coalition(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
     path = examined.home.coalition
     if not path.exists():
-        said = f"{path} is missing" if examined.home.has_several else "the node belongs to no coalition yet"
-        yield wrong("coalition", said, examined.join)
+        text = f"{path} is missing" if examined.home.has_several else "the node belongs to no coalition yet"
+        yield wrong("coalition", text, examined.join)
         return
     try:
         file = read_coalition(path)
@@ -219,14 +219,14 @@ def coalition(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("coalition", exc, examined.join)
         return
     if not file.epochs:
-        said = f"{file.name}: not all members have signed the founding yet; {', '.join(standing.unsigned)} has to sign"
-        yield wrong("coalition", said, f"comity coalition sign FILE --home {examined.home.word}")
+        text = f"{file.name}: not all members have signed the founding yet; {', '.join(standing.unsigned)} has to sign"
+        yield wrong("coalition", text, f"comity coalition sign FILE --home {examined.home.word}")
         return
     examined.file, examined.epoch = file, standing.epoch
     newest = len(file.epochs) - 1
     if standing.missing:
-        said = f"{file.name}: the file lacks {', '.join(standing.missing)}"
-        yield warning("coalition", said, examined.join)
+        text = f"{file.name}: the file lacks {', '.join(standing.missing)}"
+        yield warning("coalition", text, examined.join)
         return
     drafted = f"; epoch {newest + 1} is being signed" if file.draft is not None else ""
     yield ok("coalition", f"{file.name}, epoch {newest}: every record verifies{drafted}")
@@ -241,24 +241,24 @@ def membership(examined: Examination) -> Iterator[DoctorFinding]:
     body = epoch_of(file.epochs[-1])
     member = file.in_force.get(config.member)
     if member is None:
-        said = f"{config.member} is not a member in epoch {len(file.epochs) - 1}; a member can admit it, with its card"
-        yield wrong("membership", said, "comity coalition admit CARD --out FILE")
+        text = f"{config.member} is not a member in epoch {len(file.epochs) - 1}; a member can admit it, with its card"
+        yield wrong("membership", text, "comity coalition admit CARD --out FILE")
         return
     try:
-        own = read_card(examined.home.card).organization_key
+        key = read_card(examined.home.card).organization_key
     except ConfigError:
         yield not_tried("membership", "it needs a valid card")
         return
-    if own not in member.keys:
-        said = "the coalition does not list the organization's key that is on the card"
-        yield wrong("membership", said, examined.renew)
+    if key not in member.keys:
+        text = "the coalition does not list the organization's key that is on the card"
+        yield wrong("membership", text, examined.renew)
         return
     if _is_mute(examined, file, config):
-        said = (
+        text = (
             f"no node of {config.member} takes part in ballots: the epoch names a key that is gone, and this node's "
             "certificate is older than that epoch. A new certificate helps, after a restart of the node"
         )
-        yield warning("membership", said, examined.renew)
+        yield warning("membership", text, examined.renew)
         return
     # An epoch names a quorum only if it is higher than the quorum for that number of members.
     votes = max(body.quorum, quorum_of(len(body.members)))
@@ -276,8 +276,8 @@ def _is_mute(examined: Examination, file: CoalitionFile, config: Config) -> bool
     known |= {load_key(kept).public for kept in examined.home.ballot_keys()}
     if epoch is None or own is None or named in {None, own, *known}:
         return False
-    given = certificate_for(file.of_kind("node_certificate"), config.node, own)
-    return given is None or not epoch.is_voice(member, key_id(own), given.header.key, given)
+    record = certificate_for(file.of_kind("node_certificate"), config.node, own)
+    return record is None or not epoch.is_voice(member, key_id(own), record.header.key, record)
 
 
 def certificate(examined: Examination) -> Iterator[DoctorFinding]:
@@ -302,16 +302,16 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
     left = (body.not_after - now) // DAY_S
     keys = file.keys_of(config.member)
     if keys and record.header.key not in map(key_id, keys):
-        said = "the organization has dropped the key that signed it, so the votes of this node do not count"
-        yield wrong("certificate", said, examined.renew)
+        text = "the organization has dropped the key that signed it, so the votes of this node do not count"
+        yield wrong("certificate", text, examined.renew)
     elif body.transport_key != examined.keys[TRANSPORT_KEY].value:
         yield wrong("certificate", "it is for another transport key than the one in keys/", sign)
     elif not body.not_before <= now < body.not_after:
-        said = f"it is valid from {date_of(body.not_before)} to {date_of(body.not_after)}, but today is {date_of(now)}"
-        yield wrong("certificate", said, sign)
+        text = f"it is valid from {date_of(body.not_before)} to {date_of(body.not_after)}, but today is {date_of(now)}"
+        yield wrong("certificate", text, sign)
     elif left < CERTIFICATE_DAYS_MIN:
-        said = f"it expires on {date_of(body.not_after)}; days left: {left}"
-        yield warning("certificate", said, sign)
+        text = f"it expires on {date_of(body.not_after)}; days left: {left}"
+        yield warning("certificate", text, sign)
     else:
         yield ok("certificate", f"it matches the keys, and is valid until {date_of(body.not_after)}")
 
@@ -322,13 +322,13 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
         yield not_tried("engine", "it needs a founded coalition")
         return
     accepted = epoch_of(examined.file.epochs[-1]).engines
-    if any(each in ENGINES for each in accepted):
+    if any(digest in ENGINES for digest in accepted):
         yield ok(
             "engine",
             f"it judges by engine {engine_for(accepted, ENGINES)[0].hex()[:16]}, which the epoch names",
         )
         return
-    listed, known = (", ".join(each.hex()[:16] for each in engines) for engines in (accepted, ENGINES))
+    listed, known = (", ".join(digest.hex()[:16] for digest in engines) for engines in (accepted, ENGINES))
     problem = f"this version of Comity judges by the engines {known}; accepted are {listed}: its votes do not count."
     problem += " Install a version with an accepted engine, from Comity's source folder"
     yield wrong("engine", problem, "pip install '/path/to/comity[node]'")
@@ -344,17 +344,17 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         held = policies_of(examined.file, newest)
         doubts = [
-            f"{each['file'].removeprefix('policy ')}: {each['message']}"
-            for each in epoch_warnings(examined.file, newest)
+            f"{doubt['file'].removeprefix('policy ')}: {doubt['message']}"
+            for doubt in epoch_warnings(examined.file, newest)
         ]
     except (ConfigError, DecodeError) as exc:
         yield wrong("policies", exc, "comity coalition show --full")
         return
     doubts += [
-        f"{name} names the observer {each}, but no member has that name"
+        f"{name} names the observer {observer}, but no member has that name"
         for name, policy in held.items()
-        for each in policy.observers
-        if each not in names
+        for observer in policy.observers
+        if observer not in names
     ]
     if doubts:
         yield warning("policies", "; ".join(doubts), "comity policy publish POLICY --out FILE")
@@ -381,8 +381,8 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("policies", str(exc), f"comity policy lint {path}")
         return
     if not any(map(edited.is_same_as, held.values())):
-        said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
-        yield warning("policies", said, "comity policy publish")
+        text = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
+        yield warning("policies", text, "comity policy publish")
 
 
 def observation(examined: Examination) -> Iterator[DoctorFinding]:
@@ -393,8 +393,8 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("observation", exc, f"rm {word(examined.home.observed)}")
         return
     if observed.patterns:
-        said = f"audit mode is on for {observed.words()}: no policy is enforced there"
-        yield warning("observation", said, "comity audit-mode report")
+        text = f"audit mode is on for {observed.words()}: no policy is enforced there"
+        yield warning("observation", text, "comity audit-mode report")
     else:
         yield ok("observation", "policy is enforced for all assets")
 
@@ -412,25 +412,25 @@ CHECKS_OF_COALITION: Final[tuple[Check, ...]] = (
 
 def published(examined: Examination) -> Iterator[DoctorFinding]:
     """Warn of assets that partners can read only because a wildcard in `publish` matches them."""
-    found = False
+    has_warned = False
     for path in sorted(examined.home.given_away.glob("*.json")):
         try:
             note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=Note)
         except (ConfigError, msgspec.DecodeError) as exc:
-            found = True
+            has_warned = True
             yield warning("published", f"the note about a copy for partners is damaged: {path}: {exc}")
             continue
         if note.removed:
             continue
-        found = True
+        has_warned = True
         classes = f"data class {', '.join(note.data_classes)}: " if note.data_classes else ""
-        said = (
+        text = (
             f"{classes}partners can read {note.copy}, because `publish` has the wildcard {note.wildcard!r}."
             " If they may, name the asset in `publish` and materialize it again."
             " If they may not, take the wildcard out of `publish` and remove the copy"
         )
         if note.is_elsewhere:
-            said += f". This check cannot look there: when the copy is removed, delete {path}"
-        yield warning("published", said, about=note.asset)
-    if not found:
+            text += f". This check cannot look there: when the copy is removed, delete {path}"
+        yield warning("published", text, about=note.asset)
+    if not has_warned:
         yield ok("published", "no wildcard in `publish` has given an asset to partners")

@@ -49,8 +49,8 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
     set_it = "timedatectl set-ntp true"
     file = examined.file
     if file is not None and now < (started := epoch_of(file.epochs[0]).started) - ASK_AHEAD_S:
-        said = f"it is {date_of(now)} here, before epoch 0 was signed ({date_of(started)})"
-        yield wrong("clock", said, set_it)
+        text = f"it is {date_of(now)} here, before epoch 0 was signed ({date_of(started)})"
+        yield wrong("clock", text, set_it)
         return
     if not examined.runs:
         yield ok(
@@ -59,8 +59,8 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
         return
     # The node looked at its clock at some moment while it was asked.
     before, after = examined.asked or (now, now)
-    told = int(examined.answers["status"]["now"])
-    apart = told - min(max(told, before), after)
+    node_time = int(examined.answers["status"]["now"])
+    apart = node_time - min(max(node_time, before), after)
     if abs(apart) > CLOCKS_APART_S:
         yield wrong("clock", f"the node's clock is {apart} s from this one", set_it)
         return
@@ -73,8 +73,8 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
         }
     )
     if off:
-        said = f"{', '.join(off)} gave no vote, because this clock or theirs is wrong"
-        yield warning("clock", said, set_it)
+        text = f"{', '.join(off)} gave no vote, because this clock or theirs is wrong"
+        yield warning("clock", text, set_it)
         return
     # The node's answers do not include declined votes on intents that were decided anyway.
     yield ok("clock", f"it is {date_of(now)}, and nothing that waits here was declined because of it")
@@ -87,18 +87,18 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
     problems: list[DoctorFinding] = []
     mended = "pip install '/path/to/comity[node]'"
     for name, pinned in _required():
-        found = _version(name)
-        if found is None and name == "libp2p":
-            said = f"the node reaches no other member: {_MISSING}"
-            problems.append(warning("packages", said, mended, about=name))
-        elif (name, found) == ("joserfc", None):
+        installed = _version(name)
+        if installed is None and name == "libp2p":
+            text = f"the node reaches no other member: {_MISSING}"
+            problems.append(warning("packages", text, mended, about=name))
+        elif (name, installed) == ("joserfc", None):
             # The check of the settings asks for it, if they name a login provider.
             continue
-        elif found is None:
+        elif installed is None:
             problems.append(wrong("packages", _MISSING, mended, about=name))
-        elif pinned and found != pinned:
-            said = f"{found} is installed, but Comity needs {pinned}"
-            problems.append(wrong("packages", said, mended, about=name))
+        elif pinned and installed != pinned:
+            text = f"{installed} is installed, but Comity needs {pinned}"
+            problems.append(wrong("packages", text, mended, about=name))
     problem = engine_problem(_version("cedarpy") or "none")
     if problem is not None:
         problems.append(wrong("packages", str(problem), mended, about="cedarpy"))
@@ -110,10 +110,10 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
 def _required() -> Iterator[tuple[str, str]]:
     """Yield the packages that a node needs, each with its pinned version, or an empty text if it has none."""
     for line in metadata.requires("comity") or ():
-        found = _PINNED.fullmatch(line.strip())
-        if found is not None and found[3] in (None, "node"):
-            wanted = found[2].strip()
-            yield found[1], wanted.removeprefix("==") if wanted.startswith("==") else ""
+        match = _PINNED.fullmatch(line.strip())
+        if match is not None and match[3] in (None, "node"):
+            wanted = match[2].strip()
+            yield match[1], wanted.removeprefix("==") if wanted.startswith("==") else ""
 
 
 def _version(name: str) -> str | None:
@@ -125,15 +125,15 @@ def _version(name: str) -> str | None:
 
 def environment(examined: Examination) -> Iterator[DoctorFinding]:
     """Warn of variables that change how the network library sends."""
-    given = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
-    strange = sorted(name for name, value in given.items() if YAMUX_MEASURED.get(name) != value)
+    yamux = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
+    strange = sorted(name for name, value in yamux.items() if YAMUX_MEASURED.get(name) != value)
     if strange:
-        said = f"{', '.join(strange)} is set here: it changes how a node's connections send, with unknown effects"
-        yield warning("environment", said, f"unset {' '.join(strange)}")
+        text = f"{', '.join(strange)} is set here: it changes how a node's connections send, with unknown effects"
+        yield warning("environment", text, f"unset {' '.join(strange)}")
         return
     yield ok(
         "environment",
-        "nothing here changes how connections send" if not given else "only known values are set",
+        "nothing here changes how connections send" if not yamux else "only known values are set",
     )
 
 
@@ -174,8 +174,8 @@ def port_problem(check: str, key: str, host: str, number: int, about: str = "") 
     """Yield a finding if the node could not listen at the address of a setting."""
     problem = bind_problem(host, number) if number else None
     if problem is not None:
-        said = f"port {number} of {host}: {problem}. Free the port, or change {key} in node.toml"
-        yield wrong(check, said, f"ss -ltnp 'sport = :{number}'", about)
+        text = f"port {number} of {host}: {problem}. Free the port, or change {key} in node.toml"
+        yield wrong(check, text, f"ss -ltnp 'sport = :{number}'", about)
 
 
 # Disk and store
@@ -189,13 +189,13 @@ def disk(examined: Examination) -> Iterator[DoctorFinding]:
     except OSError as exc:
         yield wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")
         return
-    said = f"{free // 1_048_576} MiB are free on the store's disk"
+    text = f"{free // 1_048_576} MiB are free on the store's disk"
     if free < FREE_BYTES_MIN:
-        yield wrong("disk", f"{said}: a node that cannot write stops", f"df {place}")
+        yield wrong("disk", f"{text}: a node that cannot write stops", f"df {place}")
     elif free < FREE_BYTES_WARN:
-        yield warning("disk", said, f"df {place}")
+        yield warning("disk", text, f"df {place}")
     else:
-        yield ok("disk", said)
+        yield ok("disk", text)
 
 
 def store(examined: Examination) -> Iterator[DoctorFinding]:
@@ -213,16 +213,16 @@ def store(examined: Examination) -> Iterator[DoctorFinding]:
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
         yield wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")
         return
-    yield _schema_of(path)
+    yield _schema_finding(path)
 
 
-def _schema_of(path: Path) -> DoctorFinding:
+def _schema_finding(path: Path) -> DoctorFinding:
     from comity.node.store.tables import SCHEMA
 
     log = path.with_name(f"{path.name}-wal")
     unfinished = log.exists() and log.stat().st_size > 0
     try:
-        found = _facts(path)
+        facts = _facts(path)
     except sqlite3.Error as exc:
         problem = (
             f"{path}: {exc}. If you have a backup, use `comity node restore` (docs/recovery.md#restore)."
@@ -230,11 +230,11 @@ def _schema_of(path: Path) -> DoctorFinding:
             " then starts with an empty store, and records that no partner holds are lost"
         )
         return wrong("store", problem, f"mv {word(path)} {word(f'{path}.damaged')}")
-    if not found and unfinished:
+    if not facts and unfinished:
         return not_tried("store", "it was not closed, and the next start finishes what was written")
-    if not found:
+    if not facts:
         return wrong("store", f"{path} is not a store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
-    schema = str(found.get("schema"))
+    schema = str(facts.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
         problem = f"it has schema {schema}, and this version of Comity reads 1 to {SCHEMA}"
         problem += ". Install a newer one from Comity's source folder"
@@ -252,8 +252,8 @@ def _facts(path: Path) -> dict[str, Any]:
     """
     with closing(_read_only(path)) as connection:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
-        (said,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if said != "ok":
+        (integrity,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+        if integrity != "ok":
             raise sqlite3.DatabaseError("database disk image is malformed")
         return dict(connection.execute("SELECT name, value FROM facts")) if "facts" in tables else {}
 

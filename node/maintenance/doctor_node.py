@@ -76,8 +76,8 @@ def answering(examined: Examination) -> Iterator[DoctorFinding]:
         return
     except NodeNotRunningError:
         left = "; its next start removes the old socket" if examined.home.socket.exists() else ""
-        said = f"no node runs here{left}. If it is a service or a container, start that. Otherwise run this"
-        yield warning("node", said, examined.start)
+        text = f"no node runs here{left}. If it is a service or a container, start that. Otherwise run this"
+        yield warning("node", text, examined.start)
         return
     except NodeError as exc:
         examined.is_up = True
@@ -86,20 +86,20 @@ def answering(examined: Examination) -> Iterator[DoctorFinding]:
     except ConfigError as exc:
         yield wrong("node", exc, examined.start)
         return
-    said = examined.answers["status"]
+    status = examined.answers["status"]
     if answered - began > SLOW_S:
         what = f"it took {answered - began} s to answer, because it or this machine is busy"
         yield warning("node", what, "uptime")
-    elif not said["governance_complete"]:
+    elif not status["governance_complete"]:
         what = "it runs, but the coalition's taxonomy or policies have not arrived, so it cannot vote"
         yield warning("node", what, "comity node status --until quorum")
-    elif (own_log := said.get("log")) and own_log["set_back"]:
+    elif (own_log := status.get("log")) and own_log["set_back"]:
         yield warning("node", "it runs, and does not vote")
-    elif not said["votes"]:
+    elif not status["votes"]:
         what = "it runs, and does not vote yet: it reads the records of other members first"
         yield warning("node", what, "comity node status --until quorum")
     else:
-        yield ok("node", f"it has run since {date_of(said['started'])}, and votes")
+        yield ok("node", f"it has run since {date_of(status['started'])}, and votes")
 
 
 def epoch(examined: Examination) -> Iterator[DoctorFinding]:
@@ -111,9 +111,9 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
     if examined.runs:
-        said = examined.answers["status"]
-        held, held_id = int(said["epoch"]), str(examined.answers["coalition"]["epoch_id"])
-        if said["coalition"] != file.coalition.hex():
+        status = examined.answers["status"]
+        held, held_id = int(status["epoch"]), str(examined.answers["coalition"]["epoch_id"])
+        if status["coalition"] != file.coalition.hex():
             yield wrong("epoch", "the node and the file belong to different coalitions", examined.join)
             return
     elif examined.is_up:
@@ -121,14 +121,14 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
         return
     else:
         path = examined.store
-        found = newest_epoch(path, file.coalition) if path is not None and path.exists() else None
-        if found is None:
+        stored = newest_epoch(path, file.coalition) if path is not None and path.exists() else None
+        if stored is None:
             yield not_tried("epoch", "the store holds none yet, or cannot be read")
             return
-        held, held_id = found[0], found[1].hex()
+        held, held_id = stored[0], stored[1].hex()
     if held == number and held_id != newest.id.hex():
-        said = f"file and node know two different epochs {number}: one of them was tampered with"
-        yield wrong("epoch", said, "comity coalition show --full")
+        text = f"file and node know two different epochs {number}: one of them was tampered with"
+        yield wrong("epoch", text, "comity coalition show --full")
     elif held < number:
         yield warning(
             "epoch",
@@ -136,9 +136,9 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
             examined.start,
         )
     elif held > number:
-        said = f"the node is at epoch {held}, the file at {number}: the node writes the file within a minute"
+        text = f"the node is at epoch {held}, the file at {number}: the node writes the file within a minute"
         command = "" if examined.runs else examined.start
-        yield warning("epoch", said if examined.runs else f"{said} of its start", command)
+        yield warning("epoch", text if examined.runs else f"{text} of its start", command)
     else:
         yield ok("epoch", f"file and {'node' if examined.runs else 'store'} are at epoch {number}")
 
@@ -171,10 +171,12 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
         dialled = [] if member.get("dials_out") else addresses.get(name, [])
         where = f"; its address is {', '.join(dialled)}" if dialled else "; it only dials out"
         yield warning("peer", when + where, "comity node status", about=name)
-    said = examined.answers["status"]
+    status = examined.answers["status"]
     # If a decision needs every member anyway, a single relay adds no risk.
-    is_sound = said["reachable"] == said["quorum"] == len(said["members"]) and not said.get("cannot_meet")
-    for sentence in said.get("meeting", ()):
+    is_sound = status["reachable"] == status["quorum"] == len(status["members"]) and not status.get(
+        "cannot_meet"
+    )
+    for sentence in status.get("meeting", ()):
         yield ok("peer", sentence) if is_sound else warning("peer", sentence, "comity node status")
 
 
@@ -183,14 +185,17 @@ def quorum(examined: Examination) -> Iterator[DoctorFinding]:
     if not examined.runs:
         yield not_tried("quorum", _DOWN)
         return
-    said = examined.answers["status"]
-    counted = f"{said['reachable']} of {len(said['members'])} members reachable; votes that decide: {said['quorum']}"
-    if said["quorum_reachable"]:
+    status = examined.answers["status"]
+    counted = (
+        f"{status['reachable']} of {len(status['members'])} members reachable;"
+        f" votes that decide: {status['quorum']}"
+    )
+    if status["quorum_reachable"]:
         yield ok("quorum", counted)
-    elif said.get("undecidable"):
-        apart = f"{counted}: nothing can be decided. No decision is possible: {said['undecidable']}"
+    elif status.get("undecidable"):
+        apart = f"{counted}: nothing can be decided. No decision is possible: {status['undecidable']}"
         yield wrong("quorum", apart, "comity node status --until quorum")
-    elif not any(each["self"] for each in said["members"]):
+    elif not any(member["self"] for member in status["members"]):
         yield not_tried("quorum", "this organization is not a member, and takes part in no decision")
     else:
         yield wrong(
@@ -198,7 +203,7 @@ def quorum(examined: Examination) -> Iterator[DoctorFinding]:
             f"{counted}: nothing can be decided"
             + (
                 ""
-                if said["reachable"] < said["quorum"]
+                if status["reachable"] < status["quorum"]
                 else ", because the votes of some members do not count"
             ),
             "comity node status --until quorum",
@@ -213,28 +218,28 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
         examined.keys.get(NODE_KEY),
     )
     if log["set_back"] if log else not examined.is_up and path and key and is_set_back(path, key_id(key)):
-        said = (
+        text = (
             "the disk was set back, or the store was changed. The node signs nothing until it has a new key"
         )
-        yield wrong("log", said, f"{'stop the node, then: ' * examined.is_up}{examined.renew}")
+        yield wrong("log", text, f"{'stop the node, then: ' * examined.is_up}{examined.renew}")
         return
     if not log:
         yield not_tried("log", "the node reports no log" if examined.runs else _DOWN)
         return
-    said = log["summary"]
+    text = log["summary"]
     if not log["witnesses"]:
         helps = "keep each report for `comity verify --after`, or name a witness under [witness] in node.toml"
-        yield ok("log", f"{said}. To show that no record was removed, {helps}")
+        yield ok("log", f"{text}. To show that no record was removed, {helps}")
     elif 0 < log["unwitnessed_since"] < examined.clock.now() - UNWITNESSED_S_MAX:
-        yield warning("log", said, "comity node status")
+        yield warning("log", text, "comity node status")
     else:
-        yield ok("log", said)
+        yield ok("log", text)
     for witness in log["witnesses"]:
         if witness["problem"]:
-            said = (
+            text = (
                 f"this witness has cosigned {witness['size']} of {log['size']} records: {witness['problem']}"
             )
-            yield warning("log", said, "comity node status --json", about=witness["witness"])
+            yield warning("log", text, "comity node status --json", about=witness["witness"])
 
 
 def credentials(examined: Examination) -> Iterator[DoctorFinding]:
@@ -249,7 +254,7 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
     newest: dict[tuple[str, str, str], Any] = {}
     for row in sorted(held, key=lambda row: row["not_after"]):
         newest[row["subject"], row["subject_kind"], _realm(row)] = row
-    lasting = [row for row in newest.values() if not _is_made_to_end(row)]
+    lasting = [row for row in newest.values() if not _is_for_pull_request(row)]
     ending = [row for row in lasting if row["not_after"] < now + CREDENTIAL_DAYS_MIN * DAY_S]
     for row in ending[:LISTED_MAX]:
         where = ""
@@ -258,39 +263,39 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning(
             "credentials",
             f"the credential for {row['subject_kind']}{where} expires on {date_of(row['not_after'])}",
-            _renewal(row),
+            _renewal_command(row),
             about=row["subject"],
         )
     if len(ending) > LISTED_MAX:
-        said = f"{len(ending) - LISTED_MAX} more expire within {CREDENTIAL_DAYS_MIN} days"
-        yield warning("credentials", said, "comity credential list")
+        text = f"{len(ending) - LISTED_MAX} more expire within {CREDENTIAL_DAYS_MIN} days"
+        yield warning("credentials", text, "comity credential list")
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
-        said = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
-        yield warning("credentials", said, "comity coalition show")
+        text = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
+        yield warning("credentials", text, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
     # (node/facts/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
     if not any(row in held for row in for_production or automation):
         where = " in production" if for_production else ""
-        said, command = (
+        text, command = (
             f"there is none for automation{where}",
             "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS",
         )
         newest_row = max(for_production or automation, key=lambda row: row["not_after"], default=None)
         if newest_row is not None and newest_row["state"] == "expired":
-            said = f"the credential for automation{where} expired on {date_of(newest_row['not_after'])}"
-            command = _renewal(newest_row)
+            text = f"the credential for automation{where} expired on {date_of(newest_row['not_after'])}"
+            command = _renewal_command(newest_row)
         effect = "runs without a launch ticket cannot be decided"
-        yield warning("credentials", f"{said}: {effect}", command)
+        yield warning("credentials", f"{text}: {effect}", command)
     elif not ending and not unknown:
         yield ok(
             "credentials", f"{len(lasting)} in force, none of which expires within {CREDENTIAL_DAYS_MIN} days"
         )
 
 
-def _renewal(credential: Any) -> str:
+def _renewal_command(credential: Any) -> str:
     """Return the command that issues a credential like this one, for the time after it."""
     kind = credential["subject_kind"]
     options = "--kind automation --node-key" if kind == "automation" else f"--kind {kind}"
@@ -300,7 +305,7 @@ def _renewal(credential: Any) -> str:
     )
 
 
-def _is_made_to_end(credential: Any) -> bool:
+def _is_for_pull_request(credential: Any) -> bool:
     """Return whether a credential is for the preview of a pull request, as `comity preview start` issues it."""
     life: int = credential["not_after"] - credential["not_before"]
     return _realm(credential) != PRODUCTION and life < PREVIEW_DAYS * DAY_S
@@ -342,22 +347,22 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
     if own is None:
         yield ok("owner_policy", "there is none: this organization is asked by its vote each time")
         return
-    found = False
+    has_warned = False
     if own["classes_unknown"]:
-        found = True
-        said = (
+        has_warned = True
+        text = (
             f"it names {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
         )
-        yield warning("owner_policy", said, publish)
+        yield warning("owner_policy", text, publish)
     for consent in own["consents"]:
         if consent["mode"] == "standing" and consent["until"] < now + CREDENTIAL_DAYS_MIN * DAY_S:
-            found = True
+            has_warned = True
             ends = "expired" if consent["until"] <= now else "expires"
-            said = f"the standing consent for {consent['data_class']} {ends} on {date_of(consent['until'])}"
+            text = f"the standing consent for {consent['data_class']} {ends} on {date_of(consent['until'])}"
             yield warning(
-                "owner_policy", f"{said}: after that, each use needs this organization's vote", publish
+                "owner_policy", f"{text}: after that, each use needs this organization's vote", publish
             )
-    if not found:
+    if not has_warned:
         yield ok("owner_policy", "every class that it consents for exists")
 
 
@@ -371,27 +376,27 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         client = _client(examined)
         # No decision is that new, so none is judged again.
-        found = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
+        versions = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
         yield not_tried(
             "policies", f"the assets that were written under an earlier policy are not known: {exc}"
         )
         return
-    for version in found:
+    for version in versions:
         if version.columns:
-            said = (
+            text = (
                 "it was written under an earlier policy, and holds columns that the policy in force withholds: "
                 f"{', '.join(version.columns)}. Copies at partners hold them, too, until you materialize it again"
             )
             name = shlex.quote(version.asset.partition("/")[2])
             command = f"dagster asset materialize -f definitions.py --select {name}"
             made_by = command if version.orchestrator == "dagster" else ""
-            yield warning("policies", said, made_by, about=version.asset)
+            yield warning("policies", text, made_by, about=version.asset)
         if version.members:
-            said = (
+            text = (
                 f"{', '.join(version.members)} can read a copy, and the policy in force does not allow that"
             )
-            yield warning("published", f"{said}: remove the copy", about=version.asset)
+            yield warning("published", f"{text}: remove the copy", about=version.asset)
 
 
 CHECKS: Final[tuple[Check, ...]] = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated)

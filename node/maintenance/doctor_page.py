@@ -71,23 +71,23 @@ def login(examined: Examination) -> Iterator[DoctorFinding]:
 def _problem(address: str, listen: str) -> str:
     """Return why a browser does not reach the page; empty if it does."""
     try:
-        status, said = _asked(address)
+        status, refusal = _request_page(address)
     except ssl.SSLCertVerificationError as exc:
         return f"this machine does not trust the certificate: {exc.verify_message}"
     except socket.gaierror:
         return "this host name has no address here"
     except (OSError, http.client.HTTPException, ConfigError) as exc:
         return f"nothing answers there: {exc}"
-    if said.get("code") == "session_ended":
+    if refusal.get("code") == "session_ended":
         return ""
-    if said.get("code") == "host_wrong":
-        return f"{said.get('message')}. {said.get('hint')}"
+    if refusal.get("code") == "host_wrong":
+        return f"{refusal.get('message')}. {refusal.get('hint')}"
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT):
         return f"the proxy answers {status}: it does not reach {listen}"
     return f"something other than this node's page answers there, with status {status}"
 
 
-def _asked(address: str) -> tuple[int, dict[str, Any]]:
+def _request_page(address: str) -> tuple[int, dict[str, Any]]:
     """Return the status of an answer, and the problem in it; empty if it has none.
 
     Raises:
@@ -101,7 +101,7 @@ def _asked(address: str) -> tuple[int, dict[str, Any]]:
     finally:
         route.connection.close()
     try:
-        said: Any = json.loads(data)
+        body: Any = json.loads(data)
     except ValueError:
-        said = None
-    return answer.status, cast("dict[str, Any]", said) if isinstance(said, dict) else {}
+        body = None
+    return answer.status, cast("dict[str, Any]", body) if isinstance(body, dict) else {}

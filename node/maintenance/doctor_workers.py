@@ -61,51 +61,51 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         # The node makes its own when it starts.
         return
     try:
-        found = server_certificate(home, config)
+        certificate = server_certificate(home, config)
     except ConfigError as exc:
         yield wrong("workers", exc, f"comity config check --home {home.word}", about="certificate")
         return
-    ends = int(found.not_valid_after_utc.timestamp())
+    ends = int(certificate.not_valid_after_utc.timestamp())
     if ends - examined.clock.now() < SOON_S:
-        said = f"the certificate expires on {date_of(ends)}: " + (
+        text = f"the certificate expires on {date_of(ends)}: " + (
             f"replace {config.workers_certificate_file}, which the node reads again within an hour"
             if config.workers_certificate_file
             else "the node renews it while it runs"
         )
-        yield warning("workers", said, about="certificate")
-    missing = sorted(set(config.workers_names) - hosts_in(found))
+        yield warning("workers", text, about="certificate")
+    missing = sorted(set(config.workers_names) - hosts_in(certificate))
     if missing and (config.workers_certificate_file or examined.runs):
-        said = (
+        text = (
             f"the certificate is not valid for {', '.join(missing)}, so workers refuse the node by this name"
         )
         command = examined.start
         if config.workers_certificate_file:
-            said += f": replace {config.workers_certificate_file}, which the node reads again within an hour"
+            text += f": replace {config.workers_certificate_file}, which the node reads again within an hour"
             command = f"comity config check --home {home.word}"
-        yield wrong("workers", said, command, about="certificate")
+        yield wrong("workers", text, command, about="certificate")
 
 
 def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
     now = examined.clock.now()
     try:
-        found = list_tokens(examined.home)
+        tokens = list_tokens(examined.home)
     except ConfigError as exc:
         yield wrong("workers", exc, about="tokens")
         return
-    for token in found:
+    for token in tokens:
         if token.ends - now < SOON_S:
-            said, command = (
+            text, command = (
                 f"its token expired on {date_of(token.ends)}",
                 f"comity worker revoke {token.name}",
             )
             if token.ends > now:
                 # The worker may still use it.
-                said = (
+                text = (
                     f"its token expires on {date_of(token.ends)}: first give the worker a token with another name, or"
                     " revoke this one if nobody needs it"
                 )
                 command = "comity worker issue NAME --asset PATTERN"
-            yield warning("workers", said, command, about=token.name)
+            yield warning("workers", text, command, about=token.name)
 
 
 def separation(examined: Examination) -> Iterator[DoctorFinding]:
@@ -117,19 +117,19 @@ def separation(examined: Examination) -> Iterator[DoctorFinding]:
         yield not_tried("separation", "it needs /proc, which only Linux has")
         return
     owner = examined.home.path.stat().st_uid
-    found = sorted(_of_dagster({owner, 0}))
-    if not found:
+    pids = sorted(_dagster_pids({owner, 0}))
+    if not pids:
         yield ok("separation", "no process of Dagster that is seen here can read the node's keys")
         return
-    shown = ", ".join(map(str, found[:SHOWN_MAX]))
-    said = (
+    shown = ", ".join(map(str, pids[:SHOWN_MAX]))
+    text = (
         f"Dagster runs as a user that can read the node's keys (process {shown}), and so can the code of its assets."
         " Run it as another user, with a token of its own (docs/operate.md#run-dagster-as-a-separate-user)"
     )
-    yield warning("separation", said, "comity worker issue NAME --asset PATTERN")
+    yield warning("separation", text, "comity worker issue NAME --asset PATTERN")
 
 
-def _of_dagster(users: set[int]) -> Iterator[int]:
+def _dagster_pids(users: set[int]) -> Iterator[int]:
     for folder in PROCESSES.glob("[0-9]*"):
         try:
             words = (folder / "cmdline").read_bytes().split(b"\0")

@@ -39,22 +39,22 @@ def carried(hand: Hand, old: Home, organization_key: KeyName | None) -> list[Sig
     if read_config(old.config).member != member:
         raise ConfigError(f"{old.path}: this node does not belong to {member}")
     author = hand.organization(organization_key, held.coalition)
-    known = {_content(each): each for each in reversed(_records(old, "actuation", before.coalition, member))}
+    known = {_content(r): r for r in reversed(_records(old, "actuation", before.coalition, member))}
     coalition = hand.coalition_id()
     noted = {
         subject
-        for each in _records(hand.home, "observation", coalition, member)
-        if decode_body(each, Observation).claim == CLAIM
-        for subject in each.header.subject
+        for note in _records(hand.home, "observation", coalition, member)
+        if decode_body(note, Observation).claim == CLAIM
+        for subject in note.header.subject
     }
     notes: list[SignedRecord] = []
-    for made in _records(hand.home, "actuation", coalition, member):
-        origin = known.get(_content(made))
-        if origin is None or made.id in noted or made.header.outcome != "promoted":
+    for version in _records(hand.home, "actuation", coalition, member):
+        origin = known.get(_content(version))
+        if origin is None or version.id in noted or version.header.outcome != "promoted":
             continue
-        said: dict[str, int | str] = {"coalition": before.coalition.hex(), "actuation": origin.id.hex()}
-        body = Observation(salt=NO_SALT, claim=CLAIM, parameters=said)
-        notes.append(author.write("observation", body, now(), subject=(made.id,), outcome="observed"))
+        source: dict[str, int | str] = {"coalition": before.coalition.hex(), "actuation": origin.id.hex()}
+        body = Observation(salt=NO_SALT, claim=CLAIM, parameters=source)
+        notes.append(author.write("observation", body, now(), subject=(version.id,), outcome="observed"))
     return notes
 
 

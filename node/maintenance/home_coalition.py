@@ -112,8 +112,8 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
         ConfigError: the node knows another chain than the file.
     """
     epochs = learned.epochs
-    for known, given in zip(file.epochs, epochs, strict=False):
-        if known.id != given.id:
+    for known, epoch in zip(file.epochs, epochs, strict=False):
+        if known.id != epoch.id:
             raise ConfigError(f"the node knows another epoch {known.header.number} than the coalition file")
     if len(epochs) < len(file.epochs) or not epochs:
         return file
@@ -130,7 +130,7 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
         if entry is not None and entry.nodes:
             keys = {key_id(key) for key in member.keys}
             signed = [record for record in learned.certificates if record.header.key in keys]
-            certificates = [each for each in _newest_of(member, signed) if _is_renewed(file, entry, each)]
+            certificates = [c for c in _newest_of(member, signed) if _is_renewed(file, entry, c)]
         else:
             certificates = _newest_of(member, learned.certificates)
         nodes = _with_keys(entry.nodes if entry is not None else (), tuple(map(_node, certificates)))
@@ -159,9 +159,9 @@ def _age(certificate: SignedRecord) -> tuple[int, int]:
 
 def _is_renewed(file: CoalitionFile, entry: MemberEntry, certificate: SignedRecord) -> bool:
     """Whether a certificate gives a node of the file other keys than the file does, and is newer."""
-    given = _node(certificate)
+    new = _node(certificate)
     for node in entry.nodes:
-        if node.node == given.node and (node.key, node.transport_key) != (given.key, given.transport_key):
+        if node.node == new.node and (node.key, node.transport_key) != (new.key, new.transport_key):
             before = certificate_for(file.records, node.node, node.key)
             return before is None or _age(before) < _age(certificate)
     return False

@@ -73,23 +73,23 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
         VerificationError: the fingerprint differs; or the file only has an epoch for this home that lacks signatures.
         NodeStartingError: the home has the records, and its node has not finished its start in time.
     """
-    given, before = completed(read_coalition(path)), read_card(hand.home.card)
-    hand = hand.within(given.coalition)
-    require_new_name(hand.home, given)
+    file, before = completed(read_coalition(path)), read_card(hand.home.card)
+    hand = hand.within(file.coalition)
+    require_new_name(hand.home, file)
     is_new = hand.home not in hand.home.places()
     joined = hand.home.coalition.exists() and not _is_broken(hand.home)
-    held = hand.coalition() if joined else given
-    card = card_in(held, given, before)
-    left = _unsigned(given, path, hand, before.member)
-    if left is not None and (not given.epochs or before.member in newcomers_of(given)):
+    held = hand.coalition() if joined else file
+    card = card_in(held, file, before)
+    left = _unsigned(file, path, hand, before.member)
+    if left is not None and (not file.epochs or before.member in newcomers_of(file)):
         # According to the epochs in force, this home is not a member.
-        verified(given)
+        verified(file)
         raise left.refusal(path)
-    require_joinable(given, card, now())
-    require_successor(held, given)
-    if left is not None and joined and len(given.epochs) == len(held.epochs):
+    require_joinable(file, card, now())
+    require_successor(held, file)
+    if left is not None and joined and len(file.epochs) == len(held.epochs):
         raise left.refusal(path, f": this node stays at epoch {len(held.epochs) - 1}")
-    merged = merged_records(held, given)
+    merged = merged_records(held, file)
     if fingerprint is not None:
         require_fingerprint(fingerprint, merged.roots(), f"do not join with {path}")
     # Reading the token may fail, so it comes before anything is written.
@@ -107,8 +107,8 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
                 write_note(place, reach_of(place))
     # This follows the writing: a node that begins to start later reads the new files.
     hand.await_start()
-    told, problem = _tell_node(client, merged)
-    return JoinResult(merged, changed, left, told, problem, is_further=is_new and bool(hand.home.within))
+    is_sent, problem = _tell_node(client, merged)
+    return JoinResult(merged, changed, left, is_sent, problem, is_further=is_new and bool(hand.home.within))
 
 
 def _is_broken(home: Home) -> bool:
@@ -140,7 +140,7 @@ def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> Unsig
     steps: list[str] = []
     if member in missing:
         steps.append(f"comity coalition sign {word(path)} --home {hand.home.word}")
-    others = [each for each in missing if each != member]
+    others = [name for name in missing if name != member]
     if others:
         steps.append(f"send {path} to {', '.join(others)}, to sign with comity coalition sign")
     steps.append(f"comity coalition join {word(path)} --home {hand.home.word}")
@@ -153,7 +153,7 @@ def _tell_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:
     Epochs are sent first, because the node judges the other records under them. Each follows the commits that chose it.
     """
     commits = file.of_kind("commit")
-    epochs = [each for e in file.epochs for each in (*(c for c in commits if e.id in c.header.subject), e)]
+    epochs = [r for e in file.epochs for r in (*(c for c in commits if e.id in c.header.subject), e)]
     sent = {record.id for record in epochs}
     try:
         # This also has the node open a coalition that is new to it.

@@ -47,10 +47,10 @@ def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionF
     """
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.choosing.drafts if draft.verified.body.previous == newest)
-    return {draft.record.id: _with(core, file, draft) for draft in drafts}
+    return {draft.record.id: _file_with_draft(core, file, draft) for draft in drafts}
 
 
-def _with(core: CoalitionCore, file: CoalitionFile, draft: Draft) -> CoalitionFile:
+def _file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: Draft) -> CoalitionFile:
     body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
     records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
     listed = {entry.id: entry for entry in file.members}
@@ -84,10 +84,10 @@ def keep_proposals(home: Home, files: Mapping[bytes, CoalitionFile]) -> list[Sig
     signed: list[SignedRecord] = []
     for draft, file in files.items():
         path = proposal_file(home, draft)
-        united = _united(_readable(path), file)
+        united = _united(_read_if_sound(path), file)
         if united.draft is not None and file.draft is not None and united.draft != file.draft:
             signed.append(united.draft)
-        if united != _readable(path):
+        if united != _read_if_sound(path):
             write_coalition(path, united)
     kept = {proposal_file(home, draft) for draft in files}
     for path in set(home.proposals.glob("*.toml")) - kept:
@@ -108,7 +108,7 @@ def _united(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
     return replace(file, members=tuple(members.values()), records=tuple(records.values()), draft=draft)
 
 
-def _readable(path: Path) -> CoalitionFile | None:
+def _read_if_sound(path: Path) -> CoalitionFile | None:
     if not path.exists():
         return None
     try:
@@ -121,7 +121,7 @@ def _readable(path: Path) -> CoalitionFile | None:
 def resume_proposals(core: CoalitionCore, home: Home) -> None:
     """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
     for path in sorted(home.proposals.glob("*.toml")):
-        file = _readable(path)
+        file = _read_if_sound(path)
         if file is None or file.draft is None:
             continue
         newcomers = newcomers_of(file)

@@ -134,13 +134,13 @@ def renew(
     hands = hands_of(hand)
     signer = hands[0].organization(organization_key, hands[0].coalition_id())
     card = read_card(hand.home.card)
-    authors = {each: _author(signer, each, organization_key) for each in hands}
-    held = {each: _held(each, each.coalition(), signer.member) for each in hands}
-    void = [record for each in held.values() for record in each.void]
+    authors = {within: _author(signer, within, organization_key) for within in hands}
+    held = {within: _held(within, within.coalition(), signer.member) for within in hands}
+    void = [record for records in held.values() for record in records.void]
     wanted = _named(void, again)
-    running = _runs(hands[0], needed=taken is not None)
+    running = _is_running(hands[0], needed=taken is not None)
     connected = taken is None and hand.home.key(TRANSPORT_KEY).exists()
-    valid = {each: _valid_certificate(each, each.coalition(), card) for each in hands if again and connected}
+    valid = {h: _valid_certificate(h, h.coalition(), card) for h in hands if again and connected}
     keeps = bool(valid) and all(valid.values())
     names = () if keeps else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY)
     seeds = {name: _seed(_next(hand.home, name, taken)) for name in names}
@@ -155,22 +155,27 @@ def renew(
         signed.append(_sign(within, author, (card, newer), certificate, records, taken))
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
-    for within, its in zip(authors, signed, strict=True):
-        _keep(within.home, within.coalition(), newer, (its.certificate, *its.anew.values(), *its.back))
+    for within, new_records in zip(authors, signed, strict=True):
+        _add_to_file(
+            within.home,
+            within.coalition(),
+            newer,
+            (new_records.certificate, *new_records.anew.values(), *new_records.back),
+        )
         if running:
-            _tell(within, (its.certificate, *its.anew.values()))
+            _publish(within, (new_records.certificate, *new_records.anew.values()))
     write_card(hand.home.card, newer)
     _put_in_place(hand.home, names, taken)
-    anew = {was: new for each in signed for was, new in each.anew.items()}
+    anew = {was: new for renewal in signed for was, new in renewal.anew.items()}
     automation = anew.get(hand.config().automation or b"")
     return KeyRenewal(
         bool(staged),
         signed[0].certificate,
         again=tuple(anew.values()),
         void=tuple(record for record in void if record not in wanted),
-        revocations=tuple(record for each in signed for record in each.back),
+        revocations=tuple(record for renewal in signed for record in renewal.back),
         running=running,
-        delegated_anew=_delegated_below([r for each in held.values() for r in each.counting], anew),
+        delegated_anew=_delegated_below([r for own in held.values() for r in own.counting], anew),
         automation=automation.id.hex() if automation is not None else "",
         unknown=TRANSPORT_KEY in staged and not running,
         set_back=note_set_back(hand.home, hand.config(), key_id(newer.node_key)),
@@ -249,7 +254,7 @@ def _author(signer: Author, hand: Hand, named: KeyName | None) -> Author:
     return author
 
 
-def _runs(hand: Hand, *, needed: bool) -> bool:
+def _is_running(hand: Hand, *, needed: bool) -> bool:
     hand.await_start()
     try:
         hand.reader().status()
@@ -320,24 +325,24 @@ def _held(hand: Hand, file: CoalitionFile, member: str) -> RecordsInForce:
     directory = KeyDirectory()
     for epoch in file.epochs:
         directory.admit_members(epoch_of(epoch).members)
-    found = [
+    records = [
         record
         for kind in kinds_with("signed_again")
         for record in known_records(hand, kind, member)
         if record.header.authority is not None or _is_genuine(record, directory)
     ]
-    back = revoked_by(hand, member)
+    revoked = revoked_by(hand, member)
     keys = {key_id(key) for key in file.keys_of(member)}
-    counting = [r for r in found if r.header.authority is not None or r.header.key in keys]
+    counting = [r for r in records if r.header.authority is not None or r.header.key in keys]
     # A revoked or ended record still replaces the one before it: ending it was not meant to bring the earlier one back.
     replaced = {getattr(decode_body(record), "previous", None) for record in counting}
     named = {(r.header.kind, r.header.name) for r in counting if r.header.kind != "credential"}
     void = [
         r
-        for r in found
+        for r in records
         if r not in counting and r.id not in replaced and (r.header.kind, r.header.name) not in named
     ]
-    return RecordsInForce(_in_force(counting, back), _in_force(void, back))
+    return RecordsInForce(_in_force(counting, revoked), _in_force(void, revoked))
 
 
 def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
@@ -378,13 +383,13 @@ def _named(void: Sequence[SignedRecord], again: Sequence[str]) -> list[SignedRec
         return list(void)
     wanted: list[SignedRecord] = []
     for word in again:
-        found = [record for record in void if record.id.hex().startswith(word.lower())]
-        if len(found) != 1 or len(word) < PREFIX_MIN:
+        matches = [record for record in void if record.id.hex().startswith(word.lower())]
+        if len(matches) != 1 or len(word) < PREFIX_MIN:
             raise ConfigError(
-                f"{word!r:.80} is the beginning of the id of {len(found)} records that a dropped key signed: name "
+                f"{word!r:.80} is the beginning of the id of {len(matches)} records that a dropped key signed: name "
                 f"one by at least {PREFIX_MIN} digits, or {ALL}"
             )
-        wanted += found
+        wanted += matches
     return wanted
 
 
@@ -393,8 +398,8 @@ def has_dropped_key(home: Home) -> bool:
     path = home.key(ORGANIZATION_KEY)
     with suppress(ConfigError):
         key, member = load_public(companion(path)), read_card(home.card).member
-        files = [read_coalition(each.coalition) for each in home.places()]
-        had = any(key in each.keys for f in files for epoch in f.epochs for each in epoch_of(epoch).members)
+        files = [read_coalition(place.coalition) for place in home.places()]
+        had = any(key in m.keys for f in files for epoch in f.epochs for m in epoch_of(epoch).members)
         return path.exists() and had and all(key not in file.keys_of(member) for file in files)
     return False
 
@@ -436,13 +441,13 @@ def signed_again(
 
 def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
     """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
-    back = revoked_by(hand, card.member)
-    found: list[SignedRecord] = []
+    revoked = revoked_by(hand, card.member)
+    in_force: list[SignedRecord] = []
     for record in known_records(hand, "node_certificate", card.member):
         body = decode_body(record, NodeCertificate)
-        if body.node == card.node and now() < body.not_after and record.id not in back:
-            found.append(record)
-    return sorted(found, key=lambda record: record.id)
+        if body.node == card.node and now() < body.not_after and record.id not in revoked:
+            in_force.append(record)
+    return sorted(in_force, key=lambda record: record.id)
 
 
 def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRecord | None:
@@ -460,14 +465,14 @@ def _key_of(certificate: SignedRecord) -> PublicKey:
     return decode_body(certificate, NodeCertificate).key
 
 
-def _keep(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
+def _add_to_file(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
     """Add records to the coalition file. A node reads them from it when it starts."""
     members = with_node(file.members, card)
     known = {record.id: record for record in (*file.records, *records)}
     keep_coalition(home, CoalitionFile(file.name, file.made, members, tuple(known.values()), file.draft))
 
 
-def _tell(hand: Hand, records: Sequence[SignedRecord]) -> None:
+def _publish(hand: Hand, records: Sequence[SignedRecord]) -> None:
     """Let the running node publish records. It reads those that it does not take now when it starts."""
     client = hand.operator()
     for record in records:

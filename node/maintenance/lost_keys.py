@@ -51,8 +51,8 @@ def replace_key(
             organization's key is not here.
     """
     author = hand.organization(organization_key, None)
-    held = [record for each in hands_of(hand) for record in held_credentials(each, author.member)]
-    lost = _of(held, author.member, whose)
+    held = [record for within in hands_of(hand) for record in held_credentials(within, author.member)]
+    lost = _credentials_of(held, author.member, whose)
     if not lost:
         subjects = sorted({credential_body(r).subject for r in held})
         raise ConfigError(
@@ -76,7 +76,7 @@ def replace_key(
     )
 
 
-def _of(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRecord]:
+def _credentials_of(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRecord]:
     path = Path(whose)
     if path.suffix == ".json" or path.is_file():
         key = load_holder_key(path)

@@ -65,10 +65,10 @@ def found_coalition(
         ConfigError: a home has a node already, a value is not valid, or something cannot be written.
     """
     ask = passphrase or passphrase_from(None)
-    made = [make_home(home, each, ask) for home, each in homes]
-    cards: list[Card] = [card for card, _ in made]
+    created = [make_home(home, options, ask) for home, options in homes]
+    cards: list[Card] = [card for card, _ in created]
     hands = [Hand(home, ask) for home, _ in homes]
-    keys = [each.organization_key for _, each in homes]
+    keys = [options.organization_key for _, options in homes]
     drafter = hands[0].organization(keys[0], None)
     file = draft_genesis(wanted.name, cards, wanted.taxonomy, wanted.policies, drafter, now())
     for hand, key, card in zip(hands, keys, cards, strict=True):
@@ -80,7 +80,7 @@ def found_coalition(
         file = replace(file, records=(*file.records, *authority(hand, wanted, key)))
     for hand in hands:
         keep_coalition(hand.home, file)
-    return file, [note for _, notes in made for note in notes]
+    return file, [note for _, notes in created for note in notes]
 
 
 def authority(

@@ -33,7 +33,7 @@ def published(given: Sequence[str]) -> tuple[str, ...]:
         raise ConfigError(f"--address: {exc}. For a node that only dials out, give only `{NONE}`") from exc
 
 
-def listen_for(given: Sequence[str]) -> str:
+def listen_for(values: Sequence[str]) -> str:
     """The setting `listen` that fits the values of `--address`: all interfaces at the port of the first address.
 
     A loopback address opens only itself, and `none` opens no port.
@@ -41,8 +41,8 @@ def listen_for(given: Sequence[str]) -> str:
     Raises:
         ConfigError: a value is not an address that partners can dial.
     """
-    addresses = published(given)
-    if any(each.split("/")[2] in _EVERY_INTERFACE for each in addresses):
+    addresses = published(values)
+    if any(address.split("/")[2] in _EVERY_INTERFACE for address in addresses):
         raise ConfigError("--address: partners cannot dial 0.0.0.0 or [::]. Give the name of this machine")
     if not addresses:
         return ""
@@ -53,7 +53,7 @@ def listen_for(given: Sequence[str]) -> str:
     return f"/ip6/::/tcp/{port}" if kind.endswith("6") else f"/ip4/0.0.0.0/tcp/{port}"
 
 
-def set_address(home: Home, given: Sequence[str], listen: str | None) -> None:
+def set_address(home: Home, values: Sequence[str], listen: str | None) -> None:
     """Keep `--address` and `--listen` in the card and the settings of a stopped node. Comments in both stay.
 
     Raises:
@@ -61,14 +61,14 @@ def set_address(home: Home, given: Sequence[str], listen: str | None) -> None:
     """
     config, card = read_config(home.config), read_card(home.card)
     try:
-        fitting = listen_for(given) if given else config.listen
+        fitting = listen_for(values) if values else config.listen
         wanted = Config(config.member, config.node, listen_address(listen) if listen else fitting).listen
     except ValueError as exc:
         raise ConfigError(f"--listen: {exc}") from exc
-    addresses = published(given) if given else card.addresses
+    addresses = published(values) if values else card.addresses
     if (wanted, addresses) == (config.listen, card.addresses):
         return
-    if not given and addresses == (config.listen,):
+    if not values and addresses == (config.listen,):
         raise ConfigError(
             f"the card gives partners the present address, {config.listen}. Name the new one with --address"
         )

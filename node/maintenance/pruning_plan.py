@@ -84,24 +84,24 @@ def open_store(path: Path) -> PrunedStore:
     return PrunedStore(path)
 
 
-def plan(store: PrunedStore, before: int, told: OnPruneProgress = lambda _text, _done: None) -> Plan:
+def plan(store: PrunedStore, before: int, progress: OnPruneProgress = lambda _text, _done: None) -> Plan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
-    needed = _needed(store, before, told)
-    newest, now, found = store.newest_rows(), SystemClock().now(), Plan(before)
+    needed = _needed(store, before, progress)
+    newest, now, planned = store.newest_rows(), SystemClock().now(), Plan(before)
     for done, (row, record) in enumerate(store.records()):
         if done % 1_000 == 0:
-            told("looking for old records", done)
+            progress("looking for old records", done)
         header = record.header
         if not CONTROLS.keys().isdisjoint(header.subject):
-            found.controls.append(record)
+            planned.controls.append(record)
             continue
         if header.at >= before or log_of(record) == "governance":
             continue
         about = {record.id, *header.subject}
         if about & needed:
-            found.stay += header.kind == "intent"
+            planned.stay += header.kind == "intent"
             if record.id in needed and header.kind == "actuation" and header.outcome == "promoted":
-                found.versions[_asset_of(record)] += 1
+                planned.versions[_asset_of(record)] += 1
             continue
         if (
             row in newest
@@ -111,11 +111,11 @@ def plan(store: PrunedStore, before: int, told: OnPruneProgress = lambda _text, 
             or (header.kind == "observation" and _still_counts(record, now))
         ):
             continue
-        found.rows.append(row)
-        found.records += 1
-        found.decisions += header.kind == "intent"
-        found.bytes += len(record.header_bytes) + len(record.body_bytes or b"")
-    return found
+        planned.rows.append(row)
+        planned.records += 1
+        planned.decisions += header.kind == "intent"
+        planned.bytes += len(record.header_bytes) + len(record.body_bytes or b"")
+    return planned
 
 
 def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, int]], object]) -> bool:
@@ -128,12 +128,12 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
         count, end = store.leaves_among(planned.rows)
         keys = store.held.node_keys if store.held is not None else ()
         own = [
-            said
-            for each in planned.controls
-            if each.header.key in keys and (said := decoded(each, Observation))
+            control
+            for record in planned.controls
+            if record.header.key in keys and (control := decoded(record, Observation))
         ]
         # A record that is missing without a pruning may have been a change of control.
-        missing = store.missing_from(max([0, *(number_in(each.body.parameters, "position") for each in own)]))
+        missing = store.missing_from(max([0, *(number_in(c.body.parameters, "position") for c in own)]))
         sign({"before": planned.before, "records": count, "position": end, "controls": len(own) + missing})
         store.note_pruned(planned.before)
     store.remove(planned.rows)
@@ -141,7 +141,7 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
     return store.compact()
 
 
-def _needed(store: PrunedStore, before: int, told: OnPruneProgress) -> set[bytes]:
+def _needed(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)
@@ -156,7 +156,7 @@ def _needed(store: PrunedStore, before: int, told: OnPruneProgress) -> set[bytes
     for record_id, _ in closure((*newer, *standing), find):
         needed.add(record_id)
         if len(needed) % 1_000 == 0:
-            told("finding the ancestors of newer versions", len(needed))
+            progress("finding the ancestors of newer versions", len(needed))
     return needed
 
 
@@ -168,32 +168,32 @@ def _standing(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
     sound, version, seen, has_results = 0, newest, 0, False
     while version and (sound < SOUND_KEPT or (has_results and seen <= VERSIONS_BACK_MAX)):
         yield version
-        made = decoded(store.get(version), Actuation)
-        if made is None:
+        record = decoded(store.get(version), Actuation)
+        if record is None:
             return
-        said = store.said_about(version, "actuation", made.member)
-        sound += not any(each.header.outcome in _TAKEN_BACK for each in said)
-        noted = (decoded(each, Observation) for each in store.said_about(version, "observation", made.member))
-        has_results |= any(each is not None and each.body.claim == COPY_WAITS for each in noted)
+        undoings = store.said_about(version, "actuation", record.member)
+        sound += not any(undoing.header.outcome in _TAKEN_BACK for undoing in undoings)
+        noted = (decoded(r, Observation) for r in store.said_about(version, "observation", record.member))
+        has_results |= any(note is not None and note.body.claim == COPY_WAITS for note in noted)
         seen += 1
-        version = made.body.previous or b""
+        version = record.body.previous or b""
 
 
 def _may_launch(store: PrunedStore, intent: SignedRecord, now: int) -> bool:
     """Whether an intent is under a launch ticket that can still be used. It shows that the ticket was used."""
-    tickets = (decoded(store.get(each), LaunchTicket) for each in intent.header.subject)
+    tickets = (decoded(store.get(subject), LaunchTicket) for subject in intent.header.subject)
     return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
 
 
 def _still_counts(observation: SignedRecord, now: int) -> bool:
     """Whether an observation is about copies, or is a statement about code that has not ended."""
-    said = decoded(observation, Observation)
-    return said is not None and (
-        said.body.claim in (RELEASED_TO, COPY_DECLINED, LOOKED)
-        or (said.body.claim in OUTCOMES and now < said.body.not_after)
+    record = decoded(observation, Observation)
+    return record is not None and (
+        record.body.claim in (RELEASED_TO, COPY_DECLINED, LOOKED)
+        or (record.body.claim in OUTCOMES and now < record.body.not_after)
     )
 
 
 def _asset_of(actuation: SignedRecord) -> str:
-    made = decoded(actuation, Actuation)
-    return made.body.asset if made is not None else ""
+    version = decoded(actuation, Actuation)
+    return version.body.asset if version is not None else ""

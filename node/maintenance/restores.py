@@ -111,29 +111,29 @@ def after_restore(home: Home) -> AfterRestore:
         except ComityError as exc:
             unread.append(f"The lists and credentials of {membership.file.name} are not listed: {exc}.")
     taken = taken_back_in((holdings for _, holdings in held), config.member)
-    present = [(each, holdings) for each, holdings in held if each.belonging.part == "member"]
+    present = [(place, holdings) for place, holdings in held if place.belonging.part == "member"]
     listed = [
-        ListedCredential(record.id.hex(), record.body.subject, each.file.name, state)
-        for each, holdings in present
+        ListedCredential(record.id.hex(), record.body.subject, place.file.name, state)
+        for place, holdings in present
         for record in holdings.every(Credential)
         if record.member == config.member and (state := _state(restores, taken, holdings, record))
     ]
     listed.sort(key=lambda credential: (credential.subject, credential.coalition))
-    taken_back = [each for each in listed if each.state != "waits"]
+    taken_back = [credential for credential in listed if credential.state != "waits"]
     if last is None:
         return AfterRestore(taken_back=taken_back)
     lists = {name for _, holdings in present for name in _lists(holdings, config.member)}
     rules = [
-        f"The rules of {each.file.name} are those of epoch {holdings.epoch.number}, from"
+        f"The rules of {place.file.name} are those of epoch {holdings.epoch.number}, from"
         f" {date_of(holdings.epoch.body.started)}. Publish later changes again."
         + _CODE_UNDONE
         * (holdings.edition >= Edition.FOURTH)
-        for each, holdings in present
+        for place, holdings in present
         if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
     ]
     return AfterRestore(
-        _waiting_lists([each for each, _ in held], config, last, lists),
-        [each for each in listed if each.state == "waits"],
+        _waiting_lists([place for place, _ in held], config, last, lists),
+        [credential for credential in listed if credential.state == "waits"],
         taken_back,
         [undone_by(last), *rules, *unread, *[_MEMORY_LOST] * any(home.pooling.glob("*.offer"))],
     )
@@ -148,15 +148,11 @@ def _holdings(membership: Membership, config: Config) -> Holdings:
     path = membership.home.store_at(config.store)
     if path.exists():
         with history(path, holdings.epoch.coalition) as store:
-            own = {
-                each.id: each
-                for each in store.governance("credential")
-                if each.header.member == config.member
-            }
+            own = {r.id: r for r in store.governance("credential") if r.header.member == config.member}
             adverse = store.governance("revocation", "suspension")
-            against = (each for each in adverse if not own.keys().isdisjoint(each.header.subject))
+            against = (record for record in adverse if not own.keys().isdisjoint(record.header.subject))
             rules = store.governance("taxonomy", "policy")
-            holdings.admit(each.signed() for each in (*rules, *own.values(), *against))
+            holdings.admit(record.signed() for record in (*rules, *own.values(), *against))
     return holdings
 
 
@@ -169,10 +165,13 @@ def _state(
     """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
     links, at, last = chain_of(record.id, holdings), now(), unconfirmed(restores)
     against = [
-        said.body for link in links for said, target in taken.get(link.body.key, ()) if target.id == link.id
+        adverse.body
+        for link in links
+        for adverse, target in taken.get(link.body.key, ())
+        if target.id == link.id
     ]
     end = record.body.not_after
-    if at >= end or any(not isinstance(said, Suspension) or said.until >= end for said in against):
+    if at >= end or any(not isinstance(body, Suspension) or body.until >= end for body in against):
         return ""
     if state := carried_over(restores, taken, holdings, record, at):
         return state
@@ -189,15 +188,17 @@ def _lists(holdings: Holdings, member: str) -> Iterator[str]:
                 yield name if name.partition("/")[0] in holdings.domains else f"{member}/{name}"
 
 
-def _waiting_lists(every: Sequence[Membership], config: Config, last: Restore, lists: set[str]) -> list[str]:
+def _waiting_lists(
+    coalitions: Sequence[Membership], config: Config, last: Restore, lists: set[str]
+) -> list[str]:
     """The lists that have a version, and none that was made after the restore."""
     is_new: dict[str, bool] = {}
-    for membership in every if lists else ():
+    for membership in coalitions if lists else ():
         if (path := membership.home.store_at(config.store)).exists():
             with history(path, membership.file.coalition or b"") as store:
                 for asset, version in store.newest_versions().items():
-                    if asset in lists and (made := store.find(version)) is not None:
-                        is_new[asset] = is_new.get(asset, False) or last.predates(made.signed())
+                    if asset in lists and (record := store.find(version)) is not None:
+                        is_new[asset] = is_new.get(asset, False) or last.predates(record.signed())
     return sorted(asset for asset, is_renewed in is_new.items() if not is_renewed)
 
 
@@ -211,31 +212,31 @@ def revoking(home: Home, listed: ListedCredential) -> str:
 
 def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
     """The doctor's check: warn of a restore that the operator has not confirmed, and of everything that waits."""
-    home, found = Home(examined.home.path), None
+    home, pending = Home(examined.home.path), None
     with suppress(ComityError):
-        found = after_restore(home)
-    if found is None:
+        pending = after_restore(home)
+    if pending is None:
         yield not_tried("restore", "it needs the coalition files and the stores")
         return
     command = confirming(home)
-    if found.undone:
-        yield warning("restore", " ".join(found.undone), command)
-    for name in map(assets_as_written, found.lists):
-        said = (
+    if pending.undone:
+        yield warning("restore", " ".join(pending.undone), command)
+    for name in map(assets_as_written, pending.lists):
+        text = (
             "this list may be out of date: steps that use it wait until it is materialized again or confirmed"
         )
-        yield warning("restore", said, command, about=name)
-    for credential in (*found.credentials, *found.taken_back):
+        yield warning("restore", text, command, about=name)
+    for credential in (*pending.credentials, *pending.taken_back):
         named = f"the credential {credential.credential[:16]} in {credential.coalition}"
         if credential.state == "waits":
-            said = (
+            text = (
                 f"{named} may have been revoked or suspended: it waits until it is issued again or confirmed"
             )
-            yield warning("restore", said, command, about=credential.subject)
+            yield warning("restore", text, command, about=credential.subject)
         else:
-            said = (
+            text = (
                 f"this node treats {named} as {credential.state}, and the record that says so there is lost"
             )
-            yield warning("restore", said, revoking(home, credential), about=credential.subject)
-    if found == AfterRestore():
+            yield warning("restore", text, revoking(home, credential), about=credential.subject)
+    if pending == AfterRestore():
         yield ok("restore", "nothing waits because of a restore")

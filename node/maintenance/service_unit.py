@@ -32,8 +32,8 @@ def write_service_unit(home: Home) -> Path:
         # The program and the home can be in the home folder of the user.
         ("ProtectHome=yes\n", "ProtectHome=read-only\n"),
     ):
-        first, found, last = text.partition(before)
-        if not found:
+        first, match, last = text.partition(before)
+        if not match:
             raise AssertionError(f"{UNIT} lacks {before!r}")
         text = f"{first}{after}{last}"
     path = home.path / UNIT
