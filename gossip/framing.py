@@ -84,16 +84,17 @@ class FrameReader:
         """
         if self._broken:
             raise DecodeError("the stream was already broken")
-        if self._rest:
-            self._rest += data
-            # Most reads end at the end of a frame. Only a frame in pieces is copied here, once it is complete.
-            if not self._has_whole_frame():
-                return []
-            data = bytes(self._rest)
-            self._rest.clear()
         frames: list[Frame] = []
         start = 0
         try:
+            if self._rest:
+                self._rest += data
+                # Most reads end at the end of a frame. Only a frame in pieces is copied here, once it is complete.
+                arrived = len(self._rest) - LENGTH_BYTES
+                if arrived < 0 or arrived < self._length(self._rest, 0):
+                    return []
+                data = bytes(self._rest)
+                self._rest.clear()
             while len(data) - start >= LENGTH_BYTES:
                 body = start + LENGTH_BYTES
                 end = body + self._length(data, start)
@@ -106,15 +107,6 @@ class FrameReader:
             raise
         self._rest += data[start:]
         return frames
-
-    def _has_whole_frame(self) -> bool:
-        if len(self._rest) < LENGTH_BYTES:
-            return False
-        try:
-            return len(self._rest) - LENGTH_BYTES >= self._length(self._rest, 0)
-        except DecodeError:
-            self._broken = True
-            raise
 
     def _length(self, data: bytes | bytearray, start: int) -> int:
         length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")

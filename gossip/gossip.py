@@ -87,10 +87,6 @@ class RateLimit:
         self._left[author] = (left - 1 if taken else left, now)
         return taken
 
-    def keep(self, authors: frozenset[str]) -> None:
-        """Forget all other authors."""
-        self._left = {name: left for name, left in self._left.items() if name in authors}
-
 
 class Listener:
     """The receiving side of the gossip port, which all adapters share."""

@@ -52,10 +52,9 @@ class HandshakeGate:
             self._tries.clear()
             self._until = self._clock() + TRIES_S
         self._tries[source] += 1
-        is_rare = self._tries[source] <= TRIES_MAX
-        return (is_rare and self._classes.take("rare", HANDSHAKES_PER_S)) or self._classes.take(
-            "other", HANDSHAKES_PER_S
-        )
+        if self._tries[source] <= TRIES_MAX and self._classes.take("rare", HANDSHAKES_PER_S):
+            return True
+        return self._classes.take("other", HANDSHAKES_PER_S)
 
     def note_member(self, address: str) -> None:
         """Note that a member has proved its key from this address. The address gets a whole burst again."""

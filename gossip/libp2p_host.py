@@ -13,7 +13,6 @@ import errno
 import logging
 import math
 import socket
-from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final, Literal, TypeAlias
@@ -492,7 +491,7 @@ class MuxedByteStream:
 
 def new_upgrader(keys: KeyPair, security: Security) -> TransportUpgrader:
     """The protocols of a handshake. libp2p's defaults also offer plaintext, which accepts any claimed name."""
-    secure = OrderedDict[TProtocol, NoiseTransport | TLSTransport]()
+    secure = dict[TProtocol, NoiseTransport | TLSTransport]()
     if security == "tls":
         secure[TLS] = TLSTransport(keys)
     secure[NOISE] = NoiseTransport(keys, noise_privkey=create_noise_key_pair().private_key)

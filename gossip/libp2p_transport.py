@@ -189,10 +189,9 @@ class _SharedHost:
                 if (handler := next(filter(None, handlers), None)) is not None:
                     await pipe.write(ACCEPTED)
                     await handler(stream)
-                return
-            if meant and stream.get_protocol() == NAMED_PROTOCOL:
-                await pipe.write(ACCEPTED)
-            if meant:
+            elif meant:
+                if stream.get_protocol() == NAMED_PROTOCOL:
+                    await pipe.write(ACCEPTED)
                 await meant[0].answer_on(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
         finally:
             await pipe.abandon()
@@ -513,8 +512,7 @@ class Libp2pTransport:
         raise TransportError("; ".join(reasons) or "it has no address, and has not connected")
 
     async def _ask_on(self, contact: _Contact, stream: MuxedByteStream) -> None:
-        name = contact.peer.name
-        asking = RequestStream(name, stream, self._bounds)
+        asking = RequestStream(contact.peer.name, stream, self._bounds)
         try:
             await stream.widen()
             contact.asking = asking

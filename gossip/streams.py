@@ -34,6 +34,8 @@ SILENT_S_MIN: Final = 2.0
 HANDLER_S_MAX: Final = 120.0
 """A handler that takes longer is cancelled. Otherwise it would count as one of the peer's open requests for ever."""
 
+_PEER_REASONS: Final = {reason.encode("ascii"): reason for reason in (Reason.BUSY, Reason.TOO_LARGE)}
+"""The reasons that a peer may give. Anything else counts as `failed`."""
 _log = logging.getLogger(__name__)
 
 
@@ -89,7 +91,7 @@ class _Outbox:
                 size += len(frames[0])
                 batch.append(frames.popleft())
             self._in_write = len(batch)
-            await self._stream.write(batch[0] if len(batch) == 1 else b"".join(batch))
+            await self._stream.write(b"".join(batch))
             self._in_write = 0
 
 
@@ -159,7 +161,8 @@ class RequestStream:
         if answer is None:
             raise RequestError(Reason.CLOSED, self._peer)
         if answer.kind is FrameKind.FAILURE:
-            raise RequestError(_reason_of(answer.payload), self._peer, "said by the peer")
+            reason = _PEER_REASONS.get(answer.payload, Reason.FAILED)
+            raise RequestError(reason, self._peer, "said by the peer")
         return answer.payload
 
     async def _exchange(self, payload: bytes) -> Frame | None:
@@ -270,11 +273,3 @@ async def _until_broken(peer: PeerName, scope: trio.CancelScope, part: Callable[
 
 def _failure(request_id: int, reason: Reason) -> bytes:
     return encode_frame(Frame(FrameKind.FAILURE, request_id, reason.encode("ascii")))
-
-
-_SAID_BY_PEERS: Final = {reason.encode("ascii"): reason for reason in (Reason.BUSY, Reason.TOO_LARGE)}
-
-
-def _reason_of(payload: bytes) -> Reason:
-    """The reason that a peer gave, if it is one that a peer may give. Anything else counts as `failed`."""
-    return _SAID_BY_PEERS.get(payload, Reason.FAILED)

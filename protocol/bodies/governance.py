@@ -109,13 +109,12 @@ class Epoch(Form, frozen=True):
     witnesses: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=64)] = ()
     state_root: Digest | None = None
     founded_from: Digest | None = None
+    ballot_keys: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    critical: tuple[ShortText, ...] = ()
 
     def governing(self) -> list[tuple[str, bytes]]:
         """The kind and the digest of the body of its taxonomy, and then of each of its policies."""
         return [("taxonomy", self.taxonomy), *(("policy", digest) for digest in self.policies)]
-
-    ballot_keys: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
-    critical: tuple[ShortText, ...] = ()
 
 
 class NodeCertificate(Form, frozen=True):

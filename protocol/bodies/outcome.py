@@ -107,9 +107,8 @@ _T = TypeVar("_T", Obligation, Need, Cause)
 
 def union(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
     """All terms of the groups, each once, in the order of their canonical bytes."""
-    return tuple(
-        term for _, term in sorted({encode(term): term for group in groups for term in group}.items())
-    )
+    by_bytes = {encode(term): term for group in groups for term in group}
+    return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
 def contains(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:

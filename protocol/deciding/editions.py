@@ -12,7 +12,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from typing import Final
 
 from comity.protocol.bodies.execution import (
@@ -91,13 +90,8 @@ class Bounds:
 _WIDE: Final = Bounds(
     CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
 )
-BOUNDS: Final = {
-    Edition.FIRST: Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
-    Edition.SECOND: _WIDE,
-    Edition.THIRD: _WIDE,
-    Edition.FOURTH: _WIDE,
-    Edition.FIFTH: _WIDE,
-}
+_NARROW: Final = Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S)
+BOUNDS: Final = {edition: _NARROW if edition is Edition.FIRST else _WIDE for edition in Edition}
 CHANGES: Final = {
     Edition.FIFTH: (
         (
@@ -141,8 +135,7 @@ def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
     Args:
         size: the number of bytes of the body, if the body is already encoded.
     """
-    measured = _sizes(body, edition, size)
-    return next((value for value in measured if value.count > value.most), None)
+    return next((value for value in _sizes(body, edition, size) if value.count > value.most), None)
 
 
 def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
@@ -155,15 +148,14 @@ def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
             yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
-            yield from chain.from_iterable(
-                _class_sizes(group, parents, bounds, third) for group in body.classes
-            )
+            for group in body.classes:
+                yield from _class_sizes(group, parents, bounds, third)
         case Ask():
             yield Excess("lineage", body.lineage, second)
         case Vote():
             yield Excess("classes", len(body.judgements), bounds.classes)
-            for judged in body.judgements:
-                yield Excess("ranges", len(judged.outcome.extent.columns), bounds.ranges)
+            extents = (judged.outcome.extent for judged in body.judgements)
+            yield from (Excess("ranges", len(extent.columns), bounds.ranges) for extent in extents)
             yield Excess("vote_bytes", size, bounds.vote_bytes)
         case Permit():
             yield Excess("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)

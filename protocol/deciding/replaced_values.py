@@ -99,25 +99,28 @@ def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]
     }
 
 
-def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
-    """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
+def _pseudonyms_by_input(replacements: Iterable[Replaced]) -> list[list[Replaced]]:
     inputs = defaultdict[str, list[Replaced]](list)
     for replacement in replacements:
         if replacement.code == PSEUDONYM:
             inputs[replacement.via].append(replacement)
-    name = column.casefold()
-    return [one for some in inputs.values() for one in [e for e in some if e.column == name] or some]
+    return list(inputs.values())
+
+
+def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
+    """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
+    pseudonyms: list[Replaced] = []
+    for of_input in _pseudonyms_by_input(replacements):
+        pseudonyms += [entry for entry in of_input if entry.column == column.casefold()] or of_input
+    return pseudonyms
 
 
 def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
     """The replacements in a table after one more."""
     before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
-    if new.code != PSEUDONYM:
+    if new.code != PSEUDONYM or not before:
         return {*replacements, new} - before
-    same = (replace(old, over=()).joins(new) for old in pseudonyms_in(replacements, new.column))
-    if not before:
-        return {*replacements, new}
-    if all(same):
+    if all(replace(old, over=()).joins(new) for old in pseudonyms_in(replacements, new.column)):
         # Pseudonyms of this key stay as they are.
         return {*replacements, *(replace(new, over=old.over) for old in before)}
     again = (
@@ -131,24 +134,18 @@ def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
 
 def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
     """Pairs of pseudonyms that do not join, and whether they were meant to."""
-    inputs = defaultdict[str, list[Replaced]](list)
-    for replacement in sorted(
-        {replace(entry, lists=()) for entry in replacements if entry.code == PSEUDONYM}
-    ):
-        inputs[replacement.via].append(replacement)
-    for of_input in inputs.values():
+    inputs = _pseudonyms_by_input(sorted(set(without_lists(replacements))))
+    for of_input in inputs:
         # The partitions of one table.
         pairs = (pair for pair in combinations(of_input, 2) if pair[0].column == pair[1].column)
         yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.joins(b) and a.column)
-    for of_input, others in permutations(inputs.values(), 2):
+    for of_input, others in permutations(inputs, 2):
         for one in of_input:
-            alike = [other for other in others if one.column and other.column == one.column] or [
-                other for other in others if other.kind == one.kind
-            ]
+            alike = [other for other in others if one.column and other.column == one.column]
+            alike = alike or [other for other in others if other.kind == one.kind]
             if not any(map(one.joins, alike or others)):
-                yield from (
-                    (one, other, bool(alike) and _should_join(one, other)) for other in alike or others
-                )
+                for other in alike or others:
+                    yield one, other, bool(alike) and _should_join(one, other)
 
 
 def _should_join(one: Replaced, other: Replaced) -> bool:

@@ -187,7 +187,6 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
 def _strictest(changes: list[Change]) -> Change:
     code = min((change.code for change in changes), key=REPLACEMENTS.index)
     first, *others = (change for change in changes if change.code == code)
-    amounts = [change.amount for change in (first, *others)]
     if all((change.how, change.amount) == (first.how, first.amount) for change in others):
         return first
     if code == FIXED:
@@ -196,7 +195,7 @@ def _strictest(changes: list[Change]) -> Change:
         raise DecodeError(f"two rules ask for different kinds of {code} in the column {first.column!r}")
     if first.how == "to":
         return replace(first, amount="year")
-    numbers = list(map(int, amounts))
+    numbers = [int(change.amount) for change in (first, *others)]
     return replace(first, amount=min(numbers) if first.how == "first" else math.lcm(*numbers))
 
 

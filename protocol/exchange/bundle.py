@@ -145,14 +145,9 @@ def close(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""
-    records: dict[bytes, R] = {}
-    missing: list[bytes] = []
-    for record_id, record in closure(targets, find):
-        if record is None:
-            missing.append(record_id)
-        else:
-            records[record_id] = record
-    return records, tuple(sorted(missing))
+    wanted = dict(closure(targets, find))
+    held = {record_id: record for record_id, record in wanted.items() if record is not None}
+    return held, tuple(sorted(wanted.keys() - held.keys()))
 
 
 def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:

@@ -52,7 +52,6 @@ def decode_notice(data: bytes) -> Notice:
     """
     value = decode_value(data, NOTICE_BYTES_MAX)
     try:
-        notice: Notice = msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))
+        return msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError) as exc:
         raise DecodeError(f"not a notice: {exc}") from exc
-    return notice

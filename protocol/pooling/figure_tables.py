@@ -72,13 +72,8 @@ def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
             basis = basis_text(cell, asked)
             cells += (replace(shown, text=shown.text + basis) for shown in _cells(figure, column, cell))
         sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
-        rows.append(
-            (
-                *cells,
-                FigureCell(sites),
-                FigureCell("yes" if all(map(_is_exact, columns, row.cells)) else "no"),
-            )
-        )
+        exact = "yes" if all(map(_is_exact, columns, row.cells)) else "no"
+        rows.append((*cells, FigureCell(sites), FigureCell(exact)))
     return FigureTable(
         (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
     )
@@ -96,13 +91,8 @@ def _is_exact(column: Column | None, cell: PooledCell) -> bool:
 
 def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[FigureCell]:
     if isinstance(cell, PooledCount):
-        return [
-            FigureCell(
-                range_text(cell.low, cell.high, least="0"),
-                float(cell.low),
-                float(cell.high) if cell.high else None,
-            )
-        ]
+        text = range_text(cell.low, cell.high, least="0")
+        return [FigureCell(text, float(cell.low), float(cell.high) if cell.high else None)]
     if not cell.sites:
         return [FigureCell(WITHHELD)] * len(_HEADINGS[figure.kind])
     if isinstance(cell, PooledBins):

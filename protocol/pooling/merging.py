@@ -157,11 +157,9 @@ class _Merger:
         ]
 
     def groups(self) -> list[GroupValues]:
-        return (
-            sorted({group for rows in self._rows for group in rows}, key=self._rank)
-            if self._plan.groups
-            else [()]
-        )
+        if not self._plan.groups:
+            return [()]
+        return sorted({group for rows in self._rows for group in rows}, key=self._rank)
 
     def _rank(self, values: GroupValues) -> list[tuple[int, Any]]:
         def rank(text: str | None, column_type: str) -> tuple[int, Any]:
@@ -190,14 +188,11 @@ class _Merger:
                 return PooledBins(*self._basis(cells), _spans(cells))
             case _:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
-                low, high = _sum_range(
-                    [
-                        cell
-                        if isinstance(cell, Count)
-                        else Count("0", str(answer.least_group - 1) if is_of_persons else None)
-                        for cell, answer in zip(cells, self._answers, strict=True)
-                    ]
-                )
+                counts: list[Count] = []
+                for cell, answer in zip(cells, self._answers, strict=True):
+                    withheld_max = str(answer.least_group - 1) if is_of_persons else None
+                    counts.append(cell if isinstance(cell, Count) else Count("0", withheld_max))
+                low, high = _sum_range(counts)
                 return PooledCount(*self._basis(cells), low, high if self._is_whole else None)
 
     def _basis(self, cells: Sequence[Cell]) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
@@ -217,9 +212,8 @@ class _Merger:
         squares = [cell for cell in cells if isinstance(cell, Sum)]
         beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
         sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
-        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - _total(sums) ** 2 / (
-            _values(sums) or 1
-        )
+        of_all = _total(sums) ** 2 / (_values(sums) or 1)
+        between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - of_all
         return PooledSum(*self._basis(cells), decimal_text(_total(squares) + between), str(_values(squares)))
 
 
@@ -246,9 +240,8 @@ def _values(sums: Iterable[Sum]) -> int:
 
 def _sum_range(counts: Sequence[Count | Span]) -> tuple[str, str | None]:
     highs = [int(count.high) for count in counts if count.high is not None]
-    return str(sum(int(count.low) for count in counts)), str(sum(highs)) if len(highs) == len(
-        counts
-    ) else None
+    high = str(sum(highs)) if len(highs) == len(counts) else None
+    return str(sum(int(count.low) for count in counts)), high
 
 
 def _spans(cells: Iterable[Cell]) -> tuple[Span, ...]:

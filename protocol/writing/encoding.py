@@ -31,7 +31,6 @@ T = TypeVar("T")
 
 _PLAIN_TEXT: Final = STRING_BYTES_MAX // 4
 """UTF-8 takes at most four bytes for one code point: a text of fewer characters fits."""
-_NOT_CANONICAL = "not canonical: the bytes are not the shortest form, or a key stands twice"
 
 
 # gc=False: a frozen object refers to older objects only, so it cannot be part of a cycle.
@@ -83,20 +82,16 @@ def decode_value(data: bytes, bytes_max: int, array_max: int = ITEMS_MAX) -> Val
             `DEPTH_MAX`, or not canonical.
     """
     value = _unpack(data, bytes_max, array_max)
+    _require_canonical(value, data)
+    return value
+
+
+def _require_canonical(value: Value, data: bytes) -> None:
     problem = _problem(value, 0)
     if problem is not None:
         raise DecodeError(problem)
     if pack(value) != data:
-        raise DecodeError(_NOT_CANONICAL)
-    return value
-
-
-def decode_plain(data: bytes, shape: type[T], bytes_max: int) -> T | None:
-    """Read one canonical value of a type within the model, on a fast path that fits most values. Else return None.
-
-    None does not mean that the data is wrong. `decode_value` or `decode` then checks the data fully.
-    """
-    return _read_plainly(data, shape, bytes_max, ITEMS_MAX)
+        raise DecodeError("not canonical: the bytes are not the shortest form, or a key stands twice")
 
 
 def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T:
@@ -106,7 +101,7 @@ def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MA
         DecodeError: as `decode_value`; or the value is not of the form; or a field is written although it equals
             its default; or a field named in `critical` is not known here.
     """
-    typed = _read_plainly(data, form, bytes_max, array_max)
+    typed = decode_plain(data, form, bytes_max, array_max)
     if typed is not None:
         return typed
     value = _unpack(data, bytes_max, array_max)
@@ -120,11 +115,7 @@ def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MA
         # The form has a field for every value, its types are within the model, and the bytes are canonical.
         return typed
     # The data is outside of the model, not canonical, or has fields that this reader does not know.
-    problem = _problem(value, 0)
-    if problem is not None:
-        raise DecodeError(problem)
-    if pack(value) != data:
-        raise DecodeError(_NOT_CANONICAL)
+    _require_canonical(value, data)
     _compare_known(again, value, form.__name__)
     return typed
 
@@ -159,11 +150,12 @@ def _encode_fast(form: Form) -> bytes | None:
     return data
 
 
-def _read_plainly(data: bytes, form: type[T], bytes_max: int, array_max: int) -> T | None:
+def decode_plain(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T | None:
     """Read a form on a fast path. Return None if it is long, has unknown fields, or would be written differently.
 
     Most forms take this path. The data is read straight into its type, so nothing is built that the form has no field
     for. Data longer than the bounds of arrays and texts is left to the full check, which counts them.
+    None does not mean that the data is wrong: `decode_value` or `decode` then checks the data fully.
     """
     if len(data) > min(bytes_max, array_max, STRING_BYTES_MAX):
         return None

@@ -126,14 +126,8 @@ class SignedRecord:
 
     def encoded(self) -> bytes:
         """The record as it travels: an array of payload type, header, signatures and body (empty if absent)."""
-        return _encode_parts(
-            [
-                PAYLOAD_TYPE,
-                self.header_bytes,
-                [[signature.key, signature.suite, signature.value] for signature in self.signatures],
-                self.body_bytes if self.body_bytes is not None else b"",
-            ]
-        )
+        signatures = [[signature.key, signature.suite, signature.value] for signature in self.signatures]
+        return _encode_parts([PAYLOAD_TYPE, self.header_bytes, signatures, self.body_bytes or b""])
 
 
 def pre_authentication_encoding(payload_type: str, payload: bytes) -> bytes:
@@ -193,32 +187,13 @@ def assemble(
         raise DecodeError(f"a record of kind {header.kind} has lost its body")
     if not signatures or not _is_sorted_and_unique(tuple(signature.key for signature in signatures)):
         raise DecodeError("signatures are not sorted by key with one per key")
-    return SignedRecord(
-        id=record_id(header_bytes),
-        header=header,
-        header_bytes=header_bytes,
-        body_bytes=body_bytes,
-        signatures=signatures,
-        kind=kind,
-    )
+    return SignedRecord(record_id(header_bytes), header, header_bytes, body_bytes, signatures, kind)
 
 
-_EncodedRecord: TypeAlias = tuple[
-    str,
-    bytes,
-    Annotated[
-        tuple[
-            tuple[
-                Digest,
-                Annotated[str, msgspec.Meta(max_length=SUITE_BYTES_MAX)],
-                Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)],
-            ],
-            ...,
-        ],
-        msgspec.Meta(max_length=SIGNATURES_MAX),
-    ],
-    bytes,
-]
+_Suite: TypeAlias = Annotated[str, msgspec.Meta(max_length=SUITE_BYTES_MAX)]
+_Signature: TypeAlias = tuple[Digest, _Suite, Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]]
+_Signatures: TypeAlias = Annotated[tuple[_Signature, ...], msgspec.Meta(max_length=SIGNATURES_MAX)]
+_EncodedRecord: TypeAlias = tuple[str, bytes, _Signatures, bytes]
 """An encoded record: payload type, header, signatures (key id, suite, value) and body."""
 _ENCODED_RECORD: Final[Any] = _EncodedRecord  # a type to msgspec, and a special form to mypy
 

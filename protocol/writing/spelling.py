@@ -9,7 +9,6 @@ Spec: docs/spec/names.md section 8.
 
 from __future__ import annotations
 
-import binascii
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Collection
@@ -90,7 +89,7 @@ def _part_as_written(match: re.Match[str]) -> str:
     encoded = match[1]
     try:
         part = urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
-    except (binascii.Error, ValueError):
+    except ValueError:
         return match[0]
     # Only a part that this module has written is an escape; any other part is an ordinary name. A part has no slash, so
     # that no name looks like a longer one.

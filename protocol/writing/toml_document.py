@@ -339,9 +339,8 @@ def _lines(text: str) -> tuple[dict[Key, int], dict[Key, int]]:
     return whole, begun
 
 
-def _places(text: str) -> tuple[tuple[int, Key], ...]:
+def _places(text: str) -> Iterator[tuple[int, Key]]:
     """The lines of every table header, and of every key that is not inside of a value."""
-    places: list[tuple[int, Key]] = []
     counts: dict[Key, int] = {}
     table: Key = ()
     for line, statement in _statements(text):
@@ -351,10 +350,9 @@ def _places(text: str) -> tuple[tuple[int, Key], ...]:
             if statement.lstrip().startswith("[["):
                 counts[table] = counts.get(table, -1) + 1
                 table = (*table, counts[table])
-            places.append((line, table))
+            yield line, table
         elif names:
-            places.append((line, table + names))
-    return tuple(places)
+            yield line, table + names
 
 
 def _statements(text: str) -> Iterator[tuple[int, str]]:
