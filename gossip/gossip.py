@@ -66,12 +66,7 @@ def pace_taken(nodes: int) -> float:
 
 
 class RateLimit:
-    """A rate limit for the messages of each author or forwarder: a number per second, and a burst.
-
-    Args:
-        clock: seconds on any clock that only goes forward.
-        burst: the number of messages that are accepted at once after an idle time.
-    """
+    """A token bucket for each author or forwarder. `clock` gives monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], burst: int = BURST) -> None:
         self._clock = clock

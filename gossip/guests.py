@@ -22,11 +22,7 @@ GuestHandler: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 
 class VisitError(TransportError):
-    """A guest got no answer.
-
-    Attributes:
-        fault: `UNREACHABLE`, `OTHER_KEY` or `TURNED_AWAY`.
-    """
+    """A guest got no answer. `fault` is `UNREACHABLE`, `OTHER_KEY` or `TURNED_AWAY`."""
 
     def __init__(self, fault: Fault, detail: str) -> None:
         super().__init__(detail)

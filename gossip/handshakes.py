@@ -30,11 +30,7 @@ SOURCES_MAX: Final = 16_384
 
 
 class HandshakeGate:
-    """The rates of one node's handshakes.
-
-    Args:
-        clock: seconds on any clock that only goes forward.
-    """
+    """The rates of one node's handshakes. `clock` gives monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -44,7 +40,10 @@ class HandshakeGate:
         self._until = 0.0
 
     def admits(self, address: str) -> bool:
-        """Whether a connection from this IP address gets a handshake now. If so, it is counted."""
+        """Whether a connection from this IP address gets a handshake now. If so, it is counted.
+
+        A member's address has its own rate. All others share one rate, and a second one for their first `TRIES_MAX`.
+        """
         source = _source(address)
         if source in self._members:
             return self._members[source].take(source, HANDSHAKES_PER_S)

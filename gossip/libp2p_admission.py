@@ -43,10 +43,7 @@ class MessageAdmission:
     """The checks of a message, in this order: `well_formed`, `may_be_new`, `worth_verifying`, `at_pace`.
 
     After `well_formed`, GossipSub drops messages that it has already seen. They are not counted against anybody: in
-    normal work each message comes from several peers.
-
-    Args:
-        clock: seconds on any clock that only goes forward.
+    normal work each message comes from several peers. `clock` gives monotonic seconds.
     """
 
     def __init__(self, topic: str, members: PeerNames, clock: Callable[[], float]) -> None:

@@ -69,12 +69,9 @@ class Members(PeerNames, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """The settings of gossip.
+    """The topic of a coalition, and the lowest number for a message of this process.
 
-    Attributes:
-        topic: the topic to publish and read. Each coalition has one.
-        first_number: the lowest number for a message of this process. It must be greater than the numbers of all
-            earlier processes of this node, as the time in nanoseconds is.
+    `first_number` must be greater than all numbers of this node's earlier processes, as the time in nanoseconds is.
     """
 
     topic: str
@@ -255,9 +252,6 @@ class OneTopicPubsub(Pubsub):
 
 class Libp2pGossip:
     """The gossip port over a host. It works while `run` runs.
-
-    Args:
-        members: the connected peers.
 
     Attributes:
         failures: how often GossipSub has failed and was restarted.

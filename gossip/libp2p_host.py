@@ -4,7 +4,7 @@ libp2p is pinned to 0.8.1, and its defaults are unsafe or lossy for a closed coa
 from its parts, and the host offers only the parts that are named here. Each departure from libp2p's own way says
 which defect it avoids; `tests/gossip/test_libp2p_defects.py` tells when the defect is gone.
 
-Importing this module imports libp2p, which takes seconds: only `libp2p_transport` does.
+Importing this module imports libp2p, which takes seconds: only the other `libp2p_*` modules do.
 """
 
 from __future__ import annotations
@@ -503,7 +503,6 @@ def new_host(seed: bytes, security: Security, proxy: Connect = trio.open_tcp_str
 
     Args:
         seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records.
-        security: the protocol to propose first.
         proxy: opens the TCP connections to peers.
 
     Raises:
@@ -556,11 +555,7 @@ async def running(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -
 
 
 def peer_id_of(transport_key: bytes) -> PeerId:
-    """The libp2p name of a transport key.
-
-    Raises:
-        ConfigError: the key is not an Ed25519 public key.
-    """
+    """The libp2p name of a transport key. Raises `ConfigError` unless it is an Ed25519 public key."""
     try:
         return PeerId.from_pubkey(Ed25519PublicKey.from_bytes(transport_key))
     except (ValueError, TypeError) as exc:
@@ -623,11 +618,7 @@ def _set_keepalive(sock: trio.socket.SocketType) -> None:
 
 
 def _check_port(address: str) -> None:
-    """Refuse an address that cannot be bound, with the reason. libp2p would drop the reason.
-
-    Raises:
-        ConfigError: the port is in use, or this machine cannot bind the address.
-    """
+    """Raise `ConfigError` with the reason if an address cannot be bound. libp2p would drop the reason."""
     kind, host, port = parse_address(address)
     if kind not in ("ip4", "ip6"):
         raise ConfigError(f"listen address {address!r}: an IP address is needed, not a name")

@@ -283,11 +283,7 @@ class Circuits:
 
     @contextmanager
     def _holding(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
-        """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream.
-
-        Raises:
-            TransportError: the two peers share no coalition of this node.
-        """
+        """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream."""
         if circuit.neighbour == far or not self._together(circuit.neighbour, far):
             raise TransportError("the peers share no coalition")
         key = (role, circuit.neighbour, far)

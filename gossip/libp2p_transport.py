@@ -206,13 +206,9 @@ class Libp2pTransport:
         listen: addresses to listen on, e.g. `/ip4/0.0.0.0/tcp/4001`; port 0 takes a free one. May be empty.
         handler: answers requests; at most `bounds.in_flight` of one peer at once.
         rng: varies the pauses before redialling. It decides nothing else.
-        security: the protocol to propose first.
-        gossip: the settings of gossip; None for a node without gossip.
+        gossip: None for a node without gossip.
         coalition: the id of the coalition. Without it, streams name no coalition.
         proxy: opens the TCP connections to peers.
-
-    Attributes:
-        gossip: the gossip port; None for a node without gossip.
 
     Raises:
         ConfigError: the seed or an address is malformed.
@@ -469,11 +465,7 @@ class Libp2pTransport:
                 self._taken_over.note()
 
     async def _open_stream(self, contact: _Contact, conn: INetConn | None) -> INetStream:
-        """Open a stream over a connection to a peer.
-
-        Raises:
-            TransportError: the peer refuses the stream, or has ended the connection.
-        """
+        """Raises: TransportError: the peer refuses the stream, or has ended the connection."""
         protocols = [NAMED_PROTOCOL] if self.coalition is not None else []
         if self._shared.knowing(contact.peer_id)[:1] == [self]:
             protocols.append(PROTOCOL)
@@ -483,11 +475,7 @@ class Libp2pTransport:
         return stream
 
     async def _connect(self, contact: _Contact) -> None:
-        """Wait for the peer's connection, or dial its addresses one after the other.
-
-        Raises:
-            TransportError: there is no connection.
-        """
+        """Wait for the peer's connection, or dial its addresses in turn. Raise `TransportError` if all fail."""
         if direct(self._swarm, contact.peer_id) is None and self._key > contact.peer.transport_key:
             await contact.arrival(TURN_S)
         if direct(self._swarm, contact.peer_id) is not None:

@@ -96,8 +96,6 @@ class _Outbox:
 
 
 class _Pending:
-    """A request whose answer is awaited."""
-
     __slots__ = ("answer", "done")
 
     def __init__(self) -> None:

@@ -62,12 +62,7 @@ class Reason(StrEnum):
 
 
 class RequestError(TransportError):
-    """A request got no answer.
-
-    Attributes:
-        reason: the stable code.
-        peer: the peer that was asked.
-    """
+    """A request got no answer. `reason` is a stable code."""
 
     def __init__(self, reason: Reason, peer: PeerName, detail: str = "") -> None:
         super().__init__(f"{reason}: {peer}{': ' if detail else ''}{detail}")
@@ -267,11 +262,7 @@ def parse_address(address: str) -> tuple[str, str, int]:
 
 
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:
-    """The peers by name.
-
-    Raises:
-        ConfigError: as `Transport.set_peers`.
-    """
+    """The peers by name. Raises `ConfigError` as `Transport.set_peers` does."""
     if len(peers) > PEERS_MAX:
         raise ConfigError(f"{len(peers)} peers; at most {PEERS_MAX} are allowed")
     by_name = {peer.name: peer for peer in peers}

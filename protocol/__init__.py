@@ -1,5 +1,5 @@
-"""The words: what can be said, how it is written, and what the world is after it was said.
+"""The forms of records and frames, their encoding, and the state that follows from a set of records.
 
-Pure. Nothing here knows a clock, a socket, a disk or a die; nothing here judges. A value of these types is
-well-formed by construction, and no more than that: whether it is genuine is `comity.attestation`'s to say.
+This package is pure: it uses no clock, socket, disk or random source, and it judges nothing. A value of these types is
+only well-formed. `comity.attestation` verifies that it is genuine.
 """

@@ -1,1 +1,1 @@
-"""What is said: the bodies of governance, execution and accountability records, and outcomes."""
+"""The bodies of governance, execution and accountability records, and outcomes."""

@@ -58,7 +58,7 @@ def said_once(record: AnyRecord) -> Hashable | None:
 
 
 def contradict(one: AnyRecord, other: AnyRecord) -> bool:
-    """Whether two verified records cannot both be honest."""
+    """Whether two verified records cannot both be honest: they differ, and are for the same round or slot."""
     place = said_once(one)
     return place is not None and place == said_once(other) and one.id != other.id
 

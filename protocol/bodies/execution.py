@@ -55,11 +55,7 @@ Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=C
 
 
 def _require_ascending(name: str, ids: tuple[bytes, ...]) -> None:
-    """Require that ids ascend, each once, so that a set of ids has only one encoding.
-
-    Raises:
-        ValueError: the ids do not ascend, or an id occurs twice.
-    """
+    """Require that ids ascend, each once, so that a set of ids has only one encoding."""
     if any(left >= right for left, right in pairwise(ids)):
         raise ValueError(f"{name} does not ascend, each id once")
 
@@ -442,7 +438,7 @@ class Content(Form, frozen=True):
 
     `bound_by` says what `digest` covers: None for the bytes, `table` for a table in whatever form its store keeps it,
     `value` for another value. With `nothing` no digest binds the content, and `digest` is that of zero bytes.
-    With `salted`, only a holder of the bytes and their salt can compute `digest` (`salts.py`).
+    With `salted`, only a holder of the bytes and their salt can compute `digest` (`sealing.py`).
     """
 
     digest: Digest

@@ -1,1 +1,1 @@
-"""What decisions are made from: a coalition's state, evidence, and the classes and obligations that data carry."""
+"""The inputs of decisions: a coalition's state, evidence, and the classes and obligations that data carry."""

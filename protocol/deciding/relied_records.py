@@ -50,11 +50,7 @@ def lineage_of(
 def relied_on(
     ask: Ask, intent: DecodedRecord[Form] | None, find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
-    """The records that an ask relies on, by id, and the ids of those that are missing.
-
-    Args:
-        intent: the one that the ask is for, if it is known.
-    """
+    """The records that an ask relies on, by id, and the ids of those that are missing. Lineage needs its `intent`."""
     named = {i: find(i) for i in ask.relied}
     held = {i: record for i, record in named.items() if record is not None}
     missing = named.keys() - held.keys()

@@ -1,4 +1,4 @@
-"""The replacements that lie behind a table, and what follows from them. The node finds them, and the bridge heeds them.
+"""The replaced columns in the lineage of a table, and whether their pseudonyms join.
 
 `node/intents/work/masking_lineage.py` reads them from records.
 
@@ -86,7 +86,7 @@ def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
 
 
 def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
-    """The lists that hold for all that is made from some extracts.
+    """The lists that hold for all that is made from some extracts: each extract with the column has met the list.
 
     Args:
         tables: the columns of each extract in lower case, and its lists, each with its column.
@@ -116,7 +116,7 @@ def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replace
 
 
 def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
-    """The replacements in a table after one more."""
+    """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
     before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
     if new.code != PSEUDONYM or not before:
         return {*replacements, new} - before

@@ -139,7 +139,6 @@ class State:
             yield self._by_id[record_id]
 
     def count(self, kind: str) -> int:
-        """The number of records of a kind."""
         return len(self._kinds.get(kind, ())) + self.unread.count(kind)
 
     def of_kind(self, kind: str) -> list[AnyRecord]:

@@ -185,6 +185,11 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
 
 
 def _strictest(changes: list[Change]) -> Change:
+    """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
+
+    Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
+    multiple of the steps. Different keys, or different ways to coarsen, raise `DecodeError`.
+    """
     code = min((change.code for change in changes), key=REPLACEMENTS.index)
     first, *others = (change for change in changes if change.code == code)
     if all((change.how, change.amount) == (first.how, first.amount) for change in others):

@@ -68,11 +68,7 @@ class Bundle:
 
 
 def decode_bundle(data: bytes) -> Bundle:
-    """Read a bundle.
-
-    Raises:
-        DecodeError: malformed, not canonical, over a limit, or records or targets out of order.
-    """
+    """Raises: DecodeError: malformed, not canonical, over a limit, or records or targets out of order."""
     form = decode(data, BundleForm, BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX)
     epochs = tuple(_record(item, "epoch", index) for index, item in enumerate(form.epochs))
     records = tuple(_record(item, "record", index) for index, item in enumerate(form.records))

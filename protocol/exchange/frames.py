@@ -291,11 +291,7 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def decode_request(data: bytes) -> Request:
-    """Read a request.
-
-    Raises:
-        DecodeError: the data is malformed, not canonical, over the limit, or not a request.
-    """
+    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a request."""
     frame = _decode(data)
     if isinstance(frame, Request):
         return frame
@@ -303,11 +299,7 @@ def decode_request(data: bytes) -> Request:
 
 
 def decode_answer(data: bytes) -> Answer:
-    """Read an answer.
-
-    Raises:
-        DecodeError: the data is malformed, not canonical, over the limit, or not an answer.
-    """
+    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not an answer."""
     frame = _decode(data)
     if isinstance(frame, Answer):
         return frame

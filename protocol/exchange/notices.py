@@ -45,11 +45,7 @@ def encode_notice(notice: Notice) -> bytes:
 
 
 def decode_notice(data: bytes) -> Notice:
-    """Read a notice.
-
-    Raises:
-        DecodeError: the data is malformed, not canonical, over the limit, or not a notice.
-    """
+    """Raises: DecodeError: the data is malformed, not canonical, over the limit, or not a notice."""
     value = decode_value(data, NOTICE_BYTES_MAX)
     try:
         return msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))

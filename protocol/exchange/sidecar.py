@@ -27,11 +27,7 @@ class Sidecar(Form, frozen=True):
 
 
 def decode_sidecar(data: bytes) -> Sidecar:
-    """Read a sidecar. Nothing in it is verified.
-
-    Raises:
-        DecodeError: the data is not a sidecar.
-    """
+    """Read a sidecar, or raise `DecodeError`. Nothing in it is verified."""
     return decode(data, Sidecar, SIDECAR_BYTES_MAX)
 
 

@@ -80,7 +80,7 @@ def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
 
 
 def _is_exact(column: Column | None, cell: PooledCell) -> bool:
-    """Exact counts in bins seldom give an exact median."""
+    """Whether all sites gave the figure exactly. A median is exact only if its bounds are also equal."""
     if not cell.exact:
         return False
     if column is None or not isinstance(cell, PooledBins):

@@ -108,7 +108,6 @@ class SignedRecord:
 
     Attributes:
         id: SHA-256 of the pre-authentication encoding.
-        header: the decoded header.
         header_bytes: the header as it was signed.
         body_bytes: the body that the header commits to, or None if the body was erased or left out.
         signatures: in the order of their key ids, one per key.
@@ -150,7 +149,7 @@ def body_reference(body_bytes: bytes, form: Literal["clear", "sealed"] = "clear"
 
 
 def _is_sorted_and_unique(values: tuple[bytes, ...]) -> bool:
-    """Whether the values are sorted and unique. Most records have no value here, or one."""
+    """Most records have no value here, or one, and need no sorting."""
     return len(values) < 2 or list(values) == sorted(set(values))  # noqa: PLR2004 - two can be out of order
 
 

@@ -69,7 +69,7 @@ _TOKEN: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class TomlFormat:
-    """Says how files write the value of a field: `Annotated[bytes, Written(DIGEST, digest_of)]`.
+    """Says how files write the value of a field: `Annotated[bytes, TomlFormat(DIGEST, digest_of)]`.
 
     Attributes:
         wanted: a description of the value, for errors.
@@ -94,12 +94,7 @@ class Field:
 
 
 class MisfitError(ConfigError):
-    """Parts of a file contradict each other.
-
-    Attributes:
-        key: the part that is wrong.
-        problem: why.
-    """
+    """Parts of a file contradict each other. `key` is the part that is wrong."""
 
     def __init__(self, key: Key, problem: str) -> None:
         super().__init__(f"{'.'.join(map(str, key))}: {problem}")

@@ -71,11 +71,7 @@ def seconds_of(value: object) -> int:
 
 
 def digest_of(value: object) -> bytes:
-    """The digest that a string writes in hex.
-
-    Raises:
-        ValueError: the string is not written as `bytes.hex` writes a digest.
-    """
+    """The digest that a string writes exactly as `bytes.hex` does. Raises `ValueError` for any other value."""
     if not isinstance(value, str) or not _DIGEST.fullmatch(value):
         raise ValueError(f"not {DIGEST}")
     return bytes.fromhex(value)
@@ -87,10 +83,6 @@ class _WrittenKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def key_of(value: object) -> PublicKey:
-    """The public key that a table writes as `KEY` shows it.
-
-    Raises:
-        ValueError: it is not such a table.
-    """
+    """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
     written = msgspec.convert(value, _WrittenKey)
     return msgspec.convert({"suite": written.suite, "value": bytes.fromhex(written.public)}, PublicKey)
