@@ -93,13 +93,10 @@ def _card_in(document: TomlDocument) -> Card:
         raise document.error(("node",), f"not under {card.member}")
     if not 1 <= len(card.namespaces) <= NAMESPACES_PER_MEMBER_MAX:
         raise document.error(("namespaces",), f"{len(card.namespaces)} domains")
-    problems = {
-        "organization_key": key_problem(card.organization_key),
-        "node_key": holder_key_problem(card.node_key),
-    }
-    for name, problem in problems.items():
-        if problem is not None:
-            raise document.error((name,), problem)
+    if (problem := key_problem(card.organization_key)) is not None:
+        raise document.error(("organization_key",), problem)
+    if (problem := holder_key_problem(card.node_key)) is not None:
+        raise document.error(("node_key",), problem)
     return card
 
 

@@ -221,11 +221,6 @@ _FORM: Final = {
 # Whether the parts fit
 
 
-def _last_epoch_and_draft(file: CoalitionFile) -> tuple[SignedRecord, ...]:
-    """The newest epoch record and the draft, if they exist."""
-    return (*file.epochs[-1:], *((file.draft,) if file.draft is not None else ()))
-
-
 def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
@@ -271,7 +266,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     if len(entries) > CANDIDATES_MAX:
         yield ("members",), f"{len(entries)} members and candidates; at most {CANDIDATES_MAX} are allowed"
     in_epochs: dict[str, list[Member]] = {}
-    for record in _last_epoch_and_draft(file):
+    for record in filter(None, (*file.epochs[-1:], file.draft)):
         for member in decode_body(record, Epoch).members:
             in_epochs.setdefault(member.id, []).append(member)
     for member_id in sorted(in_epochs.keys() - entries.keys()):
@@ -283,12 +278,8 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
             yield key, "not a member: an id in lower case, 1 to 8 keys, and namespaces"
         if entry.id in in_epochs and entry.member() not in in_epochs[entry.id]:
             yield key, f"the epoch record gives {entry.id} other keys or namespaces"
-        for problem in (
-            *map(key_problem, entry.keys),
-            *(holder_key_problem(node.key) for node in entry.nodes),
-        ):
-            if problem is not None:
-                yield key, problem
+        problems = (*map(key_problem, entry.keys), *(holder_key_problem(node.key) for node in entry.nodes))
+        yield from ((key, problem) for problem in problems if problem is not None)
         for node in entry.nodes:
             if node.node in nodes:
                 yield key, f"{node.node} is listed twice"
@@ -325,8 +316,8 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
     certified: set[bytes] = set()
     for record in file.of_kind("node_certificate"):
         body = decode_body(record, NodeCertificate)
-        if (record.header.member, body.node) == (entry.id, node.node):
-            certified |= {body.transport_key} if body.key == node.key else set()
+        if (record.header.member, body.node, body.key) == (entry.id, node.node, node.key):
+            certified.add(body.transport_key)
     if certified and node.transport_key not in certified:
         yield f"{node.node}: its certificate is for other keys"
 
@@ -408,13 +399,11 @@ def format_coalition(file: CoalitionFile) -> str:
         newest = file.epochs[-1]
         lines += [f"epoch_number = {newest.header.number}", f"epoch = {quote(newest.id.hex())}"]
     if file.draft is not None:
-        lines += [
-            "",
-            "# The next epoch, and the signatures so far.",
-        ]
-        lines.append(f"draft = {_encoded(file.draft)}")
+        lines += ["", "# The next epoch, and the signatures so far.", f"draft = {_encoded(file.draft)}"]
     for entry in file.members:
-        lines += _member_lines(entry)
+        lines += ["", "[[members]]", *_lines(entry, "id", "keys", "namespaces")]
+        for node in entry.nodes:
+            lines += ["", "[[members.nodes]]", *_lines(node, "node", "key", "transport_key", "addresses")]
     kinds = sorted({record.kind for record in file.records}, key=lambda kind: kind.number)
     if kinds:
         lines += ["", "[records]"]
@@ -434,12 +423,6 @@ def write_coalition(path: Path, file: CoalitionFile, *, replace: bool = True) ->
     if len(data) > COALITION_BYTES_MAX:
         raise ConfigError(f"{path}: {len(data)} bytes; at most {COALITION_BYTES_MAX} are allowed")
     write_file(path, data, mode=PUBLIC, replace=replace)
-
-
-def _member_lines(entry: MemberEntry) -> Iterator[str]:
-    yield from ("", "[[members]]", *_lines(entry, "id", "keys", "namespaces"))
-    for node in entry.nodes:
-        yield from ("", "[[members.nodes]]", *_lines(node, "node", "key", "transport_key", "addresses"))
 
 
 def _lines(entry: MemberEntry | NodeEntry, *names: str) -> Iterator[str]:

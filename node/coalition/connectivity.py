@@ -64,14 +64,8 @@ def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning
         return [warning("addresses", "cannot_meet", f"{links.pairs()}{why}", hint)]
     if links.depends_on:
         text = f"every decision depends on {links.depends_on}: only it has an address, and the others meet through it"
-        return [
-            warning(
-                "addresses",
-                "one_relay",
-                text,
-                f"to add a second relay, another member runs: {ADD_ADDRESS}",
-            )
-        ]
+        hint = f"to add a second relay, another member runs: {ADD_ADDRESS}"
+        return [warning("addresses", "one_relay", text, hint)]
     return []
 
 

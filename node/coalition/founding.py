@@ -121,11 +121,8 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     for entry in policies:
         exceeded = excess(entry.policy, edition)
         if exceeded is not None:
-            problem = (
-                "needs an upgrade"
-                if exceeded.what in ("each_version", "recognises", "sealed", "tables")
-                else "is too large"
-            )
+            is_new = exceeded.what in ("each_version", "recognises", "sealed", "tables")
+            problem = "needs an upgrade" if is_new else "is too large"
             message = f"the policy {entry.name} {problem}: {in_words(exceeded)}"
             raise ConfigError(message if excess(entry.policy, max(BOUNDS)) else message + wider)
         if edition < Edition.FIFTH and (name := next(_exempt_from_a_class(entry.policy), "")):
@@ -243,8 +240,7 @@ def sign_draft(
     records = file.records
     if not _is_leaving(file, own) and _lasting_certificate(file, card, now) is None:
         records = (*records, certify(own, card, now, days=days, number=_next_certificate_number(file, card)))
-    signed = CoalitionFile(file.name, file.made, members, records, draft)
-    return completed(signed)
+    return completed(CoalitionFile(file.name, file.made, members, records, draft))
 
 
 def require_begun(body: Epoch, number: int, now: int) -> None:

@@ -99,11 +99,8 @@ def compare_with_dbt(
         elif stated:
             column, data_class = next(iter(stated.items()))
             message = f"{_label(table, column)} is {data_class} in dbt, and no pattern matches {asset}"
-            differences.append(
-                _Difference(
-                    ("assets",), "dbt_ungoverned", message, "add an entry with this pattern", table.id, column
-                )
-            )
+            hint = "add an entry with this pattern"
+            differences.append(_Difference(("assets",), "dbt_ungoverned", message, hint, table.id, column))
     obligations = _obligations_by_entry(policy)
     for index, group in governed.items():
         differences += _missing_in_contracts(index, entries.rules[index], group)
@@ -157,10 +154,9 @@ def _class_differences(
         named = _label(table, column)
         if here is not None:
             if wanted not in (None, here):
-                message, hint = f"{named} is {wanted} in dbt, and {here} here", f"write {wanted} in {entry}"
-                yield _Difference(
-                    key, "dbt_class_differs", message, f"{hint}, or correct dbt", table.id, column
-                )
+                message = f"{named} is {wanted} in dbt, and {here} here"
+                hint = f"write {wanted} in {entry}, or correct dbt"
+                yield _Difference(key, "dbt_class_differs", message, hint, table.id, column)
         elif listed and (wanted or table.contract):
             message = f"{named} is not listed here, so it is withheld"
             hint = f"list it in {entry}, {f'as {wanted}' if wanted else 'with its class'}"
@@ -216,20 +212,14 @@ def _types_changed(
 ) -> Iterator[_Difference]:
     """Columns that get another type by a replacement than the project declares."""
     for obligation in obligations:
-        wanted = (
-            "text"
-            if obligation.code == PSEUDONYM
-            else {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
-        )
-        named = {name.casefold() for name in columns_named(obligation, rule)} if wanted else set[str]()
+        generalized = {"year": "integer", "month": "text"}.get(str(obligation.parameters.get("to")))
+        wanted = "text" if obligation.code == PSEUDONYM else generalized
+        if wanted is None:
+            continue
+        named = {name.casefold() for name in columns_named(obligation, rule)}
         for table in tables:
             for name, kind in table.types.items():
-                if (
-                    wanted
-                    and name.casefold() in named
-                    and kind
-                    and not re.search(_TYPES[wanted], kind, re.IGNORECASE)
-                ):
+                if name.casefold() in named and kind and not re.search(_TYPES[wanted], kind, re.IGNORECASE):
                     message = f"{table.id}: {obligation.code} makes {name} {wanted}, and the project declares {kind}"
                     hint = f"data_type: {'bigint' if wanted == 'integer' else wanted}"
                     yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)

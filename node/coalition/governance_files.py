@@ -257,13 +257,8 @@ def read_taxonomy(path: Path | None) -> Taxonomy:
             raise document.error(("classes", index, "name"), f"{entry.name} stands twice")
         if entry.within is not None and entry.within not in names:
             raise document.unknown_value(("classes", index, "within"), "class", entry.within, names)
-    return Taxonomy(
-        salt=secrets.token_bytes(SALT_BYTES),
-        classes=tuple(
-            AuthorityClass(name=e.name, weight=e.weight, issuers=e.issuers, within=e.within)
-            for e in read.classes
-        ),
-    )
+    classes = tuple(AuthorityClass(**msgspec.structs.asdict(entry)) for entry in read.classes)
+    return Taxonomy(salt=secrets.token_bytes(SALT_BYTES), classes=classes)
 
 
 def _content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> bytes:
@@ -369,21 +364,16 @@ def _recognitions(
     """Raises: ConfigError: a roots file cannot be read, two name one coalition, or a day is before 1970."""
     by_coalition: dict[bytes, Recognition] = {}
     for index, entry in enumerate(entries):
+        key, path = ("recognises", index), folder / entry.roots
         try:
-            roots = parse_roots(
-                _content(folder / entry.roots, ROOTS_BYTES_MAX, texts), str(folder / entry.roots)
-            )
+            roots = parse_roots(_content(path, ROOTS_BYTES_MAX, texts), str(path))
         except ConfigError as exc:
-            raise document.error(("recognises", index, "roots"), str(exc)) from exc
+            raise document.error((*key, "roots"), str(exc)) from exc
         if roots.coalition in by_coalition:
-            raise document.error(
-                ("recognises", index, "roots"), f"an earlier entry recognises {roots.name} already"
-            )
+            raise document.error((*key, "roots"), f"an earlier entry recognises {roots.name} already")
         end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
         if entry.until and end <= 0:
-            raise document.error(
-                ("recognises", index, "until"), "this day is long past: remove the entry instead"
-            )
+            raise document.error((*key, "until"), "this day is long past: remove the entry instead")
         classes = dict(sorted(entry.classes.items()))
         by_coalition[roots.coalition] = Recognition(
             **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=end

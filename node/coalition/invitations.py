@@ -120,15 +120,15 @@ class Invitations:
     async def _make_room(self, via: str | None) -> bool:
         """Forget the oldest invitations that have ended, until one more fits. Return whether it does."""
         beside = [key for key, (other, _) in self._served.items() if other == via]
+        most = DIRECT_MAX if via is None else RELAYED_MAX
         for key in tuple(beside):
             folder = Folder.of(self.home, key)
-            is_full = len(beside) >= (DIRECT_MAX if via is None else RELAYED_MAX)
-            if is_full and not folder.has_command and not await self._is_pending(folder):
+            if len(beside) >= most and not folder.has_command and not await self._is_pending(folder):
                 beside.remove(key)
                 self._forget(key)
                 # The relay has to free the place first.
                 await trio.sleep(ANSWER_AFTER_S)
-        return len(beside) < (DIRECT_MAX if via is None else RELAYED_MAX)
+        return len(beside) < most
 
     def _forget(self, key: bytes) -> None:
         if key in self._served:

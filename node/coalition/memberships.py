@@ -106,10 +106,9 @@ def meant(home: Home, named: str = "") -> tuple[Home, str]:
         choice = chosen(list(homes.values()), named)
     except Refused as exc:
         return replace(home, undecided=exc), named
+    place = next(place for place in homes if homes[place] == choice)
     # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
-    return next(place for place in homes if homes[place] == choice), (
-        choice.coalition or named
-    ) if named else ""
+    return place, (choice.coalition or named) if named else ""
 
 
 def place_of(home: Home, coalition: bytes) -> Home:
@@ -152,7 +151,9 @@ def require_new_name(home: Home, file: CoalitionFile) -> None:
     genesis = file.epochs[0] if file.epochs else file.draft
     before = epoch_of(genesis).founded_from if genesis is not None else None
     joined = memberships(home)
-    for membership in joined if all(other.file.coalition != file.coalition for other in joined) else ():
+    if any(other.file.coalition == file.coalition for other in joined):
+        return
+    for membership in joined:
         is_before = any(epoch.id == before for epoch in membership.file.epochs)
         if (membership.file.name, membership.belonging.part) == (file.name, "member") and not is_before:
             raise ConfigError(

@@ -50,9 +50,8 @@ def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
         _require_same_coalition(copies[0], copy)
     epochs = _epochs(copies)
     chain = [epochs[number] for number in sorted(epochs)]
-    first = copies[0].file
     merged = CoalitionFile(
-        name=first.name,
+        name=copies[0].file.name,
         made=max(copy.file.made for copy in copies),
         members=_members(copies),
         records=(*chain[:-1], *_governing(copies)),
@@ -77,8 +76,7 @@ def _epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
     """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
     by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
-        drafts = (copy.file.draft,) if copy.file.draft is not None else ()
-        for record in (*copy.file.epochs, *drafts):
+        for record in filter(None, (*copy.file.epochs, copy.file.draft)):
             number = record.header.number
             source, known = by_number.get(number, (copy.source, record))
             if known.id != record.id:

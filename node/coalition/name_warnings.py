@@ -70,13 +70,9 @@ def name_warnings(
     for path, body in zip(policies, bodies, strict=True):
         document = read_toml(path, FILE_BYTES_MAX)
         others = [other for other in bodies if other is not body]
-        warnings += [
-            warning_at(document, doubt.key, doubt.code, doubt.message, doubt.hint)
-            for doubt in (
-                *classification_doubts(body, _namespaces(members), others),
-                *table_doubts(body, bodies, names, published),
-            )
-        ]
+        doubts = classification_doubts(body, _namespaces(members), others)
+        doubts += table_doubts(body, bodies, names, published)
+        warnings += [warning_at(document, d.key, d.code, d.message, d.hint) for d in doubts]
         if members is not None:
             warnings += _member_warnings(
                 document, ("observers",), document.values.get("observers", ()), names
@@ -148,31 +144,25 @@ def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> li
 
     By default it is the file's draft, or else the newest one. Then members that cannot meet are named, too.
     """
-    apart = [] if epoch else _meeting_warnings(file)
+    warnings = [] if epoch else _meeting_warnings(file)
     epoch = epoch or file.newest
     if epoch is None:
         return []
     policies, members = policies_of(file, epoch), epoch_of(epoch).members
     names, classes = [member.id for member in members], _class_names(taxonomy_of(file, epoch))
-    return apart + [
-        warning(f"policy {name}", d.code, d.message, d.hint)
-        for name, body in policies.items()
-        for d in (
-            *classification_doubts(
-                body, _namespaces(members), [other for other in policies.values() if other is not body]
-            ),
-            *table_doubts(body, policies.values(), names, classes),
-        )
-    ]
+    for name, body in policies.items():
+        others = [other for other in policies.values() if other is not body]
+        doubts = classification_doubts(body, _namespaces(members), others)
+        doubts += table_doubts(body, policies.values(), names, classes)
+        warnings += [warning(f"policy {name}", doubt.code, doubt.message, doubt.hint) for doubt in doubts]
+    return warnings
 
 
 def _meeting_warnings(file: CoalitionFile) -> list[FileWarning]:
     """Say who cannot meet. Nodes on one machine hear that only when the members change."""
     members = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
-    addresses = dict[str, list[str]]({member: [] for member in members})
-    addresses |= {
-        e.id: [a for node in e.nodes for a in node.addresses] for e in file.members if e.id in members
-    }
+    nodes = {entry.id: entry.nodes for entry in file.members}
+    addresses = {member: [a for node in nodes.get(member, ()) for a in node.addresses] for member in members}
     is_known = members == set(file.in_force) and any(addresses.values()) and not with_address(addresses)
     return [] if is_known else meeting_warnings(addresses)
 

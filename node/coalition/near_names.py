@@ -47,9 +47,8 @@ class NearNames:
         """Each part of a name that may be mistyped, with the whole name after its correction."""
         parts = asset.split("/")
         for place, part in enumerate(parts[1:], 1):
-            for other in sorted(
-                {other for key in _shortened(part) for other in self._parts.get(key, ())} - {part}
-            ):
+            alike = {other for key in _shortened(part) for other in self._parts.get(key, ())}
+            for other in sorted(alike - {part}):
                 if _is_mistyped(part, other):
                     yield part, "/".join([*parts[:place], other, *parts[place + 1 :]])
 

@@ -112,13 +112,7 @@ def draft_successor(
     parts["suites"] = _suites_after(before, parts["members"])
     draft = write_epoch(author, msgspec.structs.replace(before, **parts), now, number=number)
     records = governing_records(author, taxonomy, policies, now, number=number)
-    return CoalitionFile(
-        name=file.name,
-        made=now,
-        members=tuple(listed.values()),
-        records=(*file.records, *records),
-        draft=draft,
-    )
+    return CoalitionFile(file.name, now, tuple(listed.values()), (*file.records, *records), draft)
 
 
 def _entries(file: CoalitionFile, author: Author, changes: Changes) -> dict[str, MemberEntry]:

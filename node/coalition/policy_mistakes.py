@@ -119,18 +119,14 @@ def check_lines(
 
     for line in source.lines:
         entry = entries[line.position]
-        for wider in (
-            wider for wider in entries[: line.position] if pattern_within(entry.pattern, wider.pattern)
-        ):
+        if (wider := _earlier_wider_entry(entries, line.position)) is not None:
             text = f"this line never applies: the earlier entry {wider.pattern} matches first. Move this entry up"
             raise document.error(line.key, text)
         assets = foresee(entry)
         if line.verb in REPLACING:
             _require_kept(source, line, assets, dropped_in)
-        known = [
-            *(column.name for column in entry.columns),
-            *(name for asset in assets for name in asset.columns),
-        ]
+        known = [column.name for column in entry.columns]
+        known += (name for asset in assets for name in asset.columns)
         spelled = {name.casefold(): name for name in known}
         for name in (name for name in line.columns if name.casefold() not in spelled and name[0] != WILDCARD):
             for near in get_close_matches(name.casefold(), spelled, 1, _NEAR - 0.1):
@@ -140,14 +136,17 @@ def check_lines(
     _require_classes_apply(source)
 
 
+def _earlier_wider_entry(entries: Sequence[AssetRule], position: int) -> AssetRule | None:
+    pattern = entries[position].pattern
+    return next((entry for entry in entries[:position] if pattern_within(pattern, entry.pattern)), None)
+
+
 def _require_classes_apply(source: PolicySource) -> None:
     """Refuse an entry whose assets get another data class from an earlier entry."""
     entries = source.policy.assets
     for position, entry in enumerate(entries):
-        first = next(
-            (wider for wider in entries[:position] if pattern_within(entry.pattern, wider.pattern)), entry
-        )
-        if first.data_class != entry.data_class:
+        first = _earlier_wider_entry(entries, position)
+        if first is not None and first.data_class != entry.data_class:
             cure = "Keep one of them" if first.pattern == entry.pattern else "Move this entry up"
             raise source.lines.document.error(
                 ("assets", position, "data_class"),

@@ -318,12 +318,11 @@ def _entries(notable: Sequence[Proposal], written: Collection[str], read: Collec
     listed = _listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
     entries = [p.entry(listed) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
-    entries += [
-        f"# Later assets below {prefix}/ leave, too.\n{_entry(f'{prefix}/**', 'outgoing')}"
-        for prefix in prefixes[:1]
-    ]
+    if prefixes:
+        exports = f"{prefixes[0]}/**"
+        entries.append(f"# Later assets below {prefixes[0]}/ leave, too.\n{_entry(exports, 'outgoing')}")
+        named.add(exports)
     last = len(entries)
-    named.update(f"{prefix}/**" for prefix in prefixes[:1])
     entries += [_entry(path) for path in others if path not in named]
     if len(entries) > ENTRIES_MAX:
         left, kept = len(entries) - ENTRIES_MAX, entries[last - 1 : last] * (last > ENTRIES_MAX)
@@ -344,8 +343,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     paths = [(entry.pattern.partition("/")[2], entry) for entry in policy.assets]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
-    entries, restricted = list[str](), False
-    added = list[Proposal]()
+    entries, added = list[str](), list[Proposal]()
     for table in tables:
         asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
@@ -353,20 +351,18 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
             continue
         entries.append(proposal.entry(_WILDCARD_KEYS) if proposal is not None else _entry(table.asset))
         added += [proposal] if proposal is not None else []
-        restricted |= proposal is not None and proposal.is_outgoing
-    if restricted and not any(
-        rule.data_class == "outgoing" and rule.column_classes for rule in policy.assets
-    ):
+    restricted = any(proposal.is_outgoing for proposal in added)
+    has_list = any(rule.data_class == "outgoing" and rule.column_classes for rule in policy.assets)
+    if restricted and not has_list:
         entries.insert(0, _personal_list(notable))
     elif lacking := _unlisted(added):
-        entries.insert(
-            0,
-            f"# `personal` below [column_classes.outgoing] needs these names: {', '.join(map(quote, lacking))}\n",
-        )
-    classes = names_in_rules(policy.rules, "data class") if restricted else frozenset[str]()
-    ruled = not restricted or (
-        "personal" in names_in_rules(policy.rules, "column class") and (not classes or "outgoing" in classes)
-    )
+        names = ", ".join(map(quote, lacking))
+        entries.insert(0, f"# `personal` below [column_classes.outgoing] needs these names: {names}\n")
+    if not restricted:
+        return "\n".join(entries), ""
+    classes = names_in_rules(policy.rules, "data class")
+    of_columns = names_in_rules(policy.rules, "column class")
+    ruled = "personal" in of_columns and (not classes or "outgoing" in classes)
     return "\n".join(entries), "" if ruled else PERSONAL_RULE
 
 

@@ -7,7 +7,6 @@ functions run on the core.
 from __future__ import annotations
 
 import base64
-import binascii
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -76,10 +75,7 @@ def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
     core.publish(r for r in known if r.header.member == own)
     core.publish((r for r in known if r.header.member != own), own=False)
     if form.until or form.reason:
-        parameters = {UNTIL: form.until, REASON: form.reason}
-        _publish_comment(
-            core, draft.id, PROPOSED, {name: value for name, value in parameters.items() if value}
-        )
+        _publish_comment(core, draft.id, PROPOSED, {UNTIL: form.until, REASON: form.reason})
     return proposed(core, _open_draft(core, draft.id))
 
 
@@ -92,7 +88,7 @@ def withdraw(core: CoalitionCore, draft: bytes, reason: str) -> EpochProposal:
     _require_reason(reason)
     proposal = _open_draft(core, draft)
     code = WITHDRAWN if proposal.verified.member == core.identity.member else DECLINED
-    _publish_comment(core, draft, code, {REASON: reason} if reason else {})
+    _publish_comment(core, draft, code, {REASON: reason})
     return proposed(core, proposal)
 
 
@@ -210,6 +206,7 @@ def _require_reason(reason: str) -> None:
 
 
 def _publish_comment(core: CoalitionCore, draft: bytes, code: str, parameters: dict[str, Any]) -> None:
+    parameters = {name: value for name, value in parameters.items() if value}
     body = Comment(salt=NO_SALT, code=code, parameters=parameters)
     core.publish([core.identity.author.write("comment", body, core.clock.now(), subject=(draft,))])
 
@@ -217,5 +214,5 @@ def _publish_comment(core: CoalitionCore, draft: bytes, code: str, parameters: d
 def _decoded(text: str) -> SignedRecord:
     try:
         return decode_record(base64.b64decode(text, validate=True))
-    except (binascii.Error, ValueError, DecodeError) as exc:
+    except (ValueError, DecodeError) as exc:
         raise Refused("form_invalid", f"not a record in base64: {exc}", 422) from exc

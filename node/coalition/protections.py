@@ -59,12 +59,10 @@ def classes_in(entry: AssetRule, name: str) -> set[str]:
     """The classes that an entry gives to a column, or to all columns of a wildcard."""
     if listed := {column.column_class for column in entry.columns if column.name == name}:
         return listed - {PLAIN}
-    keys = {key_in_policy(name), *keys_of(name)}
+    key = key_in_policy(name)
+    keys = {key, *keys_of(name)}
     matching = [column for column in entry.column_classes if key_in_policy(column.name) in keys]
-    if any(
-        (column.column_class, key_in_policy(column.name)) == (PLAIN, key_in_policy(name))
-        for column in matching
-    ):
+    if any(column.column_class == PLAIN and key_in_policy(column.name) == key for column in matching):
         return set()
     return {column.column_class for column in matching} - {PLAIN}
 
@@ -229,19 +227,12 @@ class Comparison:
             for policy in (self.before, self.after)
         )
         new = (obligation_form(term).in_words() for term in after if term not in before)
-        masked = (
-            name
-            for term in before
-            if term.code == FIXED and term not in after
-            for name in columns_of(term.parameters)
-        )
-        entry = self.after.entry_for(asset)
-        dropped = (
-            f"drop {name}"
-            for name in masked
-            if entry
-            and Protections.of(self.after.rules, entry, asset, self.classes).drops(column_spelled(name))
-        )
+        masks = (term for term in before if term.code == FIXED and term not in after)
+        masked = [name for term in masks for name in columns_of(term.parameters)]
+        entry, dropped = self.after.entry_for(asset), list[str]()
+        if entry and masked:
+            effects = Protections.of(self.after.rules, entry, asset, self.classes)
+            dropped = [f"drop {name}" for name in masked if effects.drops(column_spelled(name))]
         return list(dict.fromkeys([*self.gained(asset), *new, *dropped]))
 
     def wider_permits(self) -> list[str]:
@@ -317,11 +308,9 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
 
 
 def _releases(policy: Policy, entry: AssetRule | None) -> set[object]:
-    fitting = (
-        release for release in policy.releases if entry and class_within(entry.data_class, release.data_class)
-    )
     return {
         (member, release.approvals, release.each_version)
-        for release in fitting
+        for release in policy.releases
+        if entry and class_within(entry.data_class, release.data_class)
         for member in release.recipients
     }

@@ -144,10 +144,8 @@ class Lines:
     def check(self, policy: Policy) -> None:
         """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
         problems = list(examine(policy.rules).problems if self.by_start else ())
-        text, first = (
-            policy.rules.split("\n"),
-            {line.position: at for at, line in reversed(self.by_start.items())},
-        )
+        text = policy.rules.split("\n")
+        first = {line.position: at for at, line in reversed(self.by_start.items())}
         # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
         for start, end in pairwise([*sorted(first.values()), len(text) + 1]) if not problems else ():
             rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
@@ -319,11 +317,8 @@ class _Compiler:
     def _terms(self, line: Line) -> Iterator[str]:
         if line.verb == "min_group":
             group, names = next(iter(line.values.values())), list(map(column_in_term, line.columns))
-            by = (
-                {"columns": "|".join(name.replace("|", "_x007C_") for name in names)}
-                if names[1:]
-                else {"column": names[0]}
-            )
+            joined = "|".join(name.replace("|", "_x007C_") for name in names)
+            by = {"columns": joined} if names[1:] else {"column": names[0]}
             distinct = {"distinct": column_in_term(group.distinct)} if group.distinct else {}
             yield _term("min_group_rows", {**by, "rows": group.size, **distinct})
             return
@@ -372,11 +367,8 @@ def _problem_with(name: str, verb: str) -> str:
     if name.startswith(BY_CLASS):
         if verb.startswith("min_"):
             return "is a class, and this line needs columns"
-        return (
-            ""
-            if has_form(name.removeprefix(BY_CLASS), Code)
-            else "is not a class: write it as in class:personal"
-        )
+        is_class = has_form(name.removeprefix(BY_CLASS), Code)
+        return "" if is_class else "is not a class: write it as in class:personal"
     if verb != "drop":
         return "is a wildcard: name each column, or a class" if name.startswith(WILDCARD) else ""
     if name.endswith(WILDCARD) or (name.startswith(WILDCARD) and not 0 < len(words_in(name)) <= WORDS_MAX):

@@ -132,10 +132,8 @@ def note_sent(home: Home, draft: SignedRecord) -> None:
     if path.exists():
         with _alone(path):
             signed = _read(path)
-            _write(
-                path,
-                {k: replace(e, sent=True) if e.draft == draft.id.hex() else e for k, e in signed.items()},
-            )
+            sent = {k: replace(note, sent=True) for k, note in signed.items() if note.draft == draft.id.hex()}
+            _write(path, signed | sent)
 
 
 def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]:
@@ -159,13 +157,11 @@ def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]
     places = home.coalitions()
     joined = {epoch.id.hex() for place in places for epoch in read_coalition(place.coalition).epochs}
     proposed = {_newest_in(path) for place in places for path in place.proposals.glob("*.toml")}
-    if kept.sent or kept.draft in joined | proposed:
-        how = (
-            "this node has joined that configuration version"
-            if kept.draft in joined
-            else "other members may have it"
-        )
-        raise ConfigError(f"the signature under the draft {kept.draft[:16]} cannot be withdrawn: {how}")
+    refusal = f"the signature under the draft {kept.draft[:16]} cannot be withdrawn"
+    if kept.draft in joined:
+        raise ConfigError(f"{refusal}: this node has joined that configuration version")
+    if kept.sent or kept.draft in proposed:
+        raise ConfigError(f"{refusal}: other members may have it")
     files = [*map(Path, kept.files), *([named.absolute()] if isinstance(named, Path) else [])]
     return kept.draft, [path for path in dict.fromkeys(files) if _newest_in(path) == kept.draft]
 

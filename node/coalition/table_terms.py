@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any, Final, cast, get_args
 
 from msgspec.structs import replace
@@ -56,20 +56,16 @@ def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[
 
 def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
     columns, spelled = dict[str, Column](), dict[str, str]()
-    for role, name in (
-        *(("keys", name) for name in entry.keys),
-        *(("measures", name) for name in entry.measures),
-    ):
+    for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
             if name.casefold() == (entry.person or "").casefold():
                 raise ValueError("the person's column is neither a key nor a measure: remove it here")
             if spelled.setdefault(name.casefold(), name) != name:
                 raise ValueError(f"letter case does not tell columns apart: write {spelled[name.casefold()]}")
-            columns[name] = (
-                _key(name, entry.keys[name])
-                if role == "keys"
-                else _measure(name, entry.measures[name], columns.get(name))
-            )
+            if role == "keys":
+                columns[name] = _key(name, entry.keys[name])
+            else:
+                columns[name] = _measure(name, entry.measures[name], columns.get(name))
         except ValueError as exc:
             raise document.error((*key, role, name), str(exc)) from exc
     if not 0 < len(columns) <= COLUMNS_MAX:
@@ -182,17 +178,12 @@ def table_doubts(
     """Terms under which no answer would arrive. `members` and `classes` of authority are empty if they are unknown."""
     released = [[release.data_class for release in other.releases] for other in policies if other.releases]
     for place, terms in enumerate(policy.tables):
+        key, approval = ("tables", place), terms.approval
         for name in (name for name in terms.askers if members and name not in members):
-            yield Doubt(
-                ("tables", place, "askers"), "unknown_member", f"no member is {name}", nearest(name, members)
-            )
-        for name in (name for name in filter(None, [terms.approval]) if classes and name not in classes):
-            yield Doubt(
-                ("tables", place, "approval"),
-                "name_unpublished",
-                f"no class of authority is {name}",
-                nearest(name, classes),
-            )
+            yield Doubt((*key, "askers"), "unknown_member", f"no member is {name}", nearest(name, members))
+        if approval and classes and approval not in classes:
+            message = f"no class of authority is {approval}"
+            yield Doubt((*key, "approval"), "name_unpublished", message, nearest(approval, classes))
         fitting = [
             entry for entry in policy.assets if pattern_within(f"*/{ANSWERS}/{terms.name}/*", entry.pattern)
         ]
@@ -202,7 +193,7 @@ def table_doubts(
                 message = (
                     f"the releases of a policy do not cover the answers about {terms.name}, so none can leave"
                 )
-                yield Doubt(("tables", place, "name"), "answers_unreleased", message, hint)
+                yield Doubt((*key, "name"), "answers_unreleased", message, hint)
 
 
 def terms_in_words(terms: Terms) -> list[str]:
@@ -236,8 +227,6 @@ def terms_in_words(terms: Terms) -> list[str]:
 
 def _bins_in_words(edges: Sequence[str]) -> str:
     widths = {Decimal(upper) - Decimal(lower) for lower, upper in pairwise(edges)}
-    return (
-        f"of {widths.pop():f} from {edges[0]} to {edges[-1]}"
-        if len(widths) == 1
-        else f"at {', '.join(edges)}"
-    )
+    if len(widths) == 1:
+        return f"of {widths.pop():f} from {edges[0]} to {edges[-1]}"
+    return f"at {', '.join(edges)}"

@@ -61,10 +61,7 @@ def verified(file: CoalitionFile) -> tuple[Holdings, CoalitionStanding]:
         if admission.rejected:
             raise ConfigError(f"the coalition file does not verify: {admission.rejected[0][1]}")
         missing = tuple(f"the epoch's body {digest.hex()[:16]}" for digest in holdings.missing_bodies())
-    newest = epoch_of(file.draft) if file.draft is not None else None
-    if newest is None and file.epochs:
-        newest = holdings.epoch.body
-    names = {member.id for member in newest.members} if newest is not None else set[str]()
+    names = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
     standing = CoalitionStanding(
         epoch=holdings.epoch if file.epochs else None,
         unsigned=draft_unsigned(file),

@@ -273,8 +273,7 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
 
     Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
     """
-    rows: list[Plain] = []
-    rows += _compared("member", "member", before["members"], after["members"])
+    rows = _compared("member", "member", before["members"], after["members"])
     for what in ("ballots", "quorum", "publishers", "engines"):
         if before[what] != after[what]:
             rows.append(_change(what, "", "changed", before[what], after[what]))

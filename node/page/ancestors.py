@@ -98,12 +98,9 @@ def _left_out(group: list[MadeVersion]) -> list[Json]:
 
 def _inputs(asset: str, group: list[MadeVersion], asset_of: Mapping[str, str]) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
-    named = (
-        asset_of.get(source, asset)
-        for version in group
-        for source in (
-            *version["inputs"],
-            *(i for c in version.get("crossings", ()) for i in c["actuations"]),
-        )
-    )
-    return [name for name in dict.fromkeys(named) if name != asset]
+    inputs: list[str] = []
+    for version in group:
+        inputs += version["inputs"]
+        inputs += (source for crossing in version.get("crossings", ()) for source in crossing["actuations"])
+    named = dict.fromkeys(asset_of.get(source, asset) for source in inputs)
+    return [name for name in named if name != asset]

@@ -7,7 +7,6 @@ A session of the page signs nothing, and its role grants no authority over decis
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -186,24 +185,19 @@ class Page:
         named = dict(scope["headers"]).get(COALITION.lower().encode(), b"").decode("latin-1")
         if named not in self.coalitions:
             first = next(iter(self.coalitions.values())).service.core
-            named = next(
-                hex_id
-                for core in first.coalitions.present()
-                if (hex_id := core.coalition.hex()) in self.coalitions
-            )
+            present = (core.coalition.hex() for core in first.coalitions.present())
+            named = next(coalition for coalition in present if coalition in self.coalitions)
         if named not in self._applications:
             shown = self.coalitions[named]
-            people = _person_routes(shown, self.coalitions, self.sessions)
-            files = _file_routes(has_provider=self._logins is not None)
-            results = result_routes(shown.service, shown.runners, partial(_require_here, shown.service))
+            require_here = partial(_require_here, shown.service)
             groups = (
                 _login_routes(self.sessions, self._logins),
                 self._first(),
                 _shown(shown),
-                people,
-                results,
-                question_routes(shown.service, shown.site, partial(_require_here, shown.service)),
-                files,
+                _person_routes(shown, self.coalitions, self.sessions),
+                result_routes(shown.service, shown.runners, require_here),
+                question_routes(shown.service, shown.site, require_here),
+                _file_routes(has_provider=self._logins is not None),
             )
             self._applications[named] = application([route for group in groups for route in group.listed])
         await self._applications[named](scope, receive, send)
@@ -263,7 +257,7 @@ def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
 
 async def _require_here(service: Service, name: str) -> None:
     """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
-    knowing = await service.call(partial(cores_knowing, service.core, name)) if service.beside else []
+    knowing = await service.call(cores_knowing, service.core, name) if service.beside else []
     if knowing and service.core not in knowing:
         there = knowing[0]
         raise Refused(
@@ -279,38 +273,38 @@ def _shown(page: ShownCoalition) -> Operations:
 
     @router.get("/coalitions")
     async def coalitions() -> Response:
-        return json_answer(await service.call(partial(page_views.coalitions, core)))
+        return json_answer(await service.call(page_views.coalitions, core))
 
     @router.get("/people")
     async def people(request: Request) -> Response:
         role = _session(request).role
         connected, seen = service.connected(), page.seen()
-        shown = await service.call(partial(views.status, core, connected, page.listens(), seen))
+        shown = await service.call(views.status, core, connected, page.listens(), seen)
         return json_answer(shown | {"role": role, "coalitions": 1 + len(service.beside)})
 
     @router.get("/waiting")
     async def waiting(key: PublicKeyText = "") -> Response:
-        return json_answer(await service.call(partial(page_views.waiting, core, key)))
+        return json_answer(await service.call(page_views.waiting, core, key))
 
     @router.get("/decided")
     async def decided() -> Response:
         reading = page.days.read(core)
         while await service.call(partial(next, reading, "end")) is None:
             pass
-        shown = await service.call(partial(page_views.decided, core))
-        return json_answer(shown | await service.call(partial(page.days.shown, core)))
+        shown = await service.call(page_views.decided, core)
+        return json_answer(shown | await service.call(page.days.shown, core))
 
     @router.get("/why")
     async def why(name: Name) -> Response:
         await require_here(name)
         await service.bring(partial(page_views.votes_missing, core, name), FETCH_S)
-        return json_answer(await service.call(partial(page_views.told, core, name)))
+        return json_answer(await service.call(page_views.told, core, name))
 
     @router.get("/lineage")
     async def lineage(name: Name) -> Response:
         await require_here(name)
         target = await brought(service, name)
-        return json_answer(await service.call(partial(ancestors, core, target)))
+        return json_answer(await service.call(ancestors, core, target))
 
     @router.get("/uses")
     async def uses(name: Name, days: Days = 0) -> Response:
@@ -328,14 +322,14 @@ def _shown(page: ShownCoalition) -> Operations:
         wanted = id_of(intent)
         await require_here(intent)
         await service.bring(lambda: () if core.store.holds([wanted]) else (wanted,), FETCH_S)
-        shown = await service.call(partial(page_views.intent, core, wanted, key))
+        shown = await service.call(page_views.intent, core, wanted, key)
         return json_answer(shown | await statement_shown(service, wanted) | {"role": _session(request).role})
 
     @router.get("/agents")
     async def agents(name: Name = "", before: Name = "") -> Response:
         if not name:
-            return json_answer(await service.call(partial(agent_views.agents, core)))
-        return json_answer(await service.call(partial(agent_views.details, core, name, before)))
+            return json_answer(await service.call(agent_views.agents, core))
+        return json_answer(await service.call(agent_views.details, core, name, before))
 
     return router
 
@@ -370,7 +364,7 @@ def _person_routes(
                 "`comity page` without --look-only prints a link that can also submit what you sign",
             )
         record = _record_of(form)
-        return json_answer(await service.call(partial(submit_record, core, record.encoded())))
+        return json_answer(await service.call(submit_record, core, record.encoded()))
 
     @router.get("/events")
     async def events(request: Request) -> Response:
@@ -384,7 +378,7 @@ def _person_routes(
 def _record_of(form: SignedForm) -> SignedRecord:
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
-    except (binascii.Error, ValueError, DecodeError) as exc:
+    except (ValueError, DecodeError) as exc:
         raise Refused("record_unreadable", f"not a record: {exc}", 422) from exc
     if record.header.kind not in TAKEN:
         raise Refused("kind_not_taken", f"the page takes no record of kind {record.header.kind}", 422)

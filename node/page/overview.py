@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 import trio
@@ -68,7 +67,7 @@ class Overview:
                 self._last = await in_turns(first, self.read(first.core))
                 self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
         states = [
-            await service.call(partial(_state, service.core, service.connected(), seen))
+            await service.call(_state, service.core, service.connected(), seen)
             for service, seen in coalitions
         ]
         return self._last | {"coalitions": [state for state in states if state]}
@@ -135,10 +134,8 @@ def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
     for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
             row = node_state.decision_row(core, held)
-            yield {
-                **row,
-                "causes": node_state.intent(core, held.body.intent)["causes"] if row["slots"] else [],
-            }
+            causes = node_state.intent(core, held.body.intent)["causes"] if row["slots"] else []
+            yield {**row, "causes": causes}
 
 
 def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]) -> Any:

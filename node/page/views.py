@@ -90,13 +90,10 @@ def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]
     for row in rows:
         version = core.holdings.get(bytes.fromhex(row.get("version", "")), Actuation)
         if version is not None and governance is not None:
-            held = (
-                classes_for_version(core.holdings, governance, credential.id, version, now)
-                for credential in credentials
-            )
-            row["may"] = (
-                not set[str]().union(*held).isdisjoint(n["parameters"]["class"] for n in row["needs"])
-            )
+            held = set[str]()
+            for credential in credentials:
+                held.update(classes_for_version(core.holdings, governance, credential.id, version, now))
+            row["may"] = any(need["parameters"]["class"] in held for need in row["needs"])
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         if record is None:
             continue
@@ -107,7 +104,8 @@ def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]
             row["may"] = helps and not _has_declined(people, row)
         if any(need["code"] == CODE_REVIEW for need in row["needs"]):
             row["reviews"] = any(review_helps(core, record, credential.id) for credential in credentials)
-        row["signs"] = _may_sign_ticket(signable(core, record, row["needs"], public))
+        ticket: Json = signable(core, record, row["needs"], public)
+        row["signs"] = ticket is not None and any(not signer["why"] for signer in ticket["signers"])
     return rows
 
 
@@ -119,18 +117,10 @@ def _has_declined(people: Container[str], row: Json) -> bool:
     )
 
 
-def _may_sign_ticket(held: Json) -> bool:
-    """Whether the reader can put their name to a held run."""
-    return held is not None and any(not signer["why"] for signer in held["signers"])
-
-
 def _classes_read(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the data classes of an intent's first inputs, and of its crossings."""
-    of_inputs = (
-        name
-        for row in inputs_shown(core, intent, INPUTS_MAX).values()
-        for name in row.get("data_classes", ())
-    )
+    inputs = inputs_shown(core, intent, INPUTS_MAX).values()
+    of_inputs = (name for row in inputs for name in row.get("data_classes", ()))
     crossings = (crossing for group in intent.classes for crossing in group.crossings)
     return sorted({*of_inputs, *(name for crossing in crossings for name in crossing.state.data_classes)})
 
@@ -145,10 +135,9 @@ def _requester_kind(core: CoalitionCore, intent: Intent) -> Json:
 
 def _wrong_versions(core: CoalitionCore) -> dict[str, Any]:
     newest = [version.actuation for version in own_wrong(core) if version.newest]
-    records = [
-        record for actuation in newest[:WRONG_MAX] if (record := core.holdings.get(actuation)) is not None
-    ]
-    rows = [rows for record in records if (rows := wrong_version(core, record)) is not None]
+    records = (core.holdings.get(actuation) for actuation in newest[:WRONG_MAX])
+    explained = (wrong_version(core, record) for record in records if record is not None)
+    rows = [row for row in explained if row is not None]
     return {"wrong": rows, "wrong_more": max(0, len(newest) - WRONG_MAX)}
 
 
@@ -207,19 +196,15 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
     ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
     wanted = classes_wanted(shown.get("needs", ())).union(*(row["classes"] for row in ended))
-    return (
-        shown
-        | _requester_kind(core, asked.body)
-        | {
-            "record": base64.b64encode(asked.record.encoded()).decode(),
-            "facts": request_facts(core, intent_id),
-            "wanted": sorted(wanted),
-            "entitlements": entitlements(core, asked, public, wanted) if public else [],
-            "signing": signable(core, asked, shown.get("needs", ()), public),
-            "codes": codes_in(shown),
-        }
-        | _here(core)
-    )
+    details: dict[str, Any] = {
+        "record": base64.b64encode(asked.record.encoded()).decode(),
+        "facts": request_facts(core, intent_id),
+        "wanted": sorted(wanted),
+        "entitlements": entitlements(core, asked, public, wanted) if public else [],
+        "signing": signable(core, asked, shown.get("needs", ()), public),
+        "codes": codes_in(shown),
+    }
+    return shown | _requester_kind(core, asked.body) | details | _here(core)
 
 
 def _here(core: CoalitionCore) -> dict[str, Any]:

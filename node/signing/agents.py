@@ -180,15 +180,12 @@ class Owner:
         for credential in hand.reader().credentials():
             if credential["state"] in USABLE[:2] and credential["key"]["value"] == delegator.key.value.hex():
                 above = hand.credential(credential["credential"])
-                times = (
-                    max(body.not_before, credential["not_before"]),
-                    min(body.not_after, credential["not_after"]),
-                )
-                within = msgspec.structs.replace(body, not_before=times[0], not_after=times[1])
-                if (
-                    credential["subject"] == delegator.subject
-                    and widened(within, credential_body(above)) is None
-                ):
+                begins = max(body.not_before, credential["not_before"])
+                ends = min(body.not_after, credential["not_after"])
+                within = msgspec.structs.replace(body, not_before=begins, not_after=ends)
+                if credential["subject"] != delegator.subject:
+                    continue
+                if widened(within, credential_body(above)) is None:
                     return replace(self._delegator, authority=above.id, coalition=coalition), within
         raise ConfigError(
             f"{delegator.subject} has no credential in force that allows as much as {row['subject']} had"
@@ -203,10 +200,8 @@ def _common(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
         *(f"{member_of(other)}{path[1:]}" for path in wanted for other in had if path[0] == "*" != other[0]),
     ]
     within = [path for path in wanted if any(pattern_within(path, other) for other in had)]
-    return [
-        *within,
-        *(path for path in had if not wanted or any(pattern_within(path, other) for other in wanted)),
-    ]
+    kept = [path for path in had if not wanted or any(pattern_within(path, other) for other in wanted)]
+    return within + kept
 
 
 def _narrowed(
@@ -218,11 +213,8 @@ def _narrowed(
 ) -> Credential | None:
     makes = [] if wish.read_only else _common(wish.assets, row["makes"])
     reads = list(filter(may_know, _common(wish.reads, row["reads"])))
-    assets = (
-        patterns_of(row["member"], reads, makes, domains)
-        if wish.reads or wish.assets or wish.read_only
-        else old.assets
-    )
+    narrows_assets = wish.reads or wish.assets or wish.read_only
+    assets = patterns_of(row["member"], reads, makes, domains) if narrows_assets else old.assets
     purposes = (
         sorted(set(wish.purposes) & set(old.purposes or wish.purposes)) if wish.purposes else old.purposes
     )

@@ -124,7 +124,7 @@ def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails:
     Raises:
         ConfigError: the record is not an intent.
     """
-    body = intent_body(record)
+    body = body_of(record, Intent, "an intent")
     return {
         **details,
         "intent": record.id.hex(),
@@ -306,12 +306,3 @@ def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
     except msgspec.ValidationError as exc:
         raise ConfigError(f"this does not make a ticket: {misfit(exc, raw)}") from exc
     return holder.write("launch_ticket", body, at)
-
-
-def intent_body(record: SignedRecord) -> Intent:
-    """The body of an intent.
-
-    Raises:
-        ConfigError: the record is not an intent.
-    """
-    return body_of(record, Intent, "an intent")

@@ -130,6 +130,10 @@ def _has_home(hand: Hand) -> bool:
     return hand.is_named or hand.home.config.exists()
 
 
+def _is_sql(intent: IntentDetails) -> bool:
+    return bool(intent["body"]["run"]["orchestrator"] == ORCHESTRATOR)
+
+
 def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetails] | None:
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
     names = chosen.names
@@ -139,7 +143,7 @@ def _intent_named(hand: Hand, chosen: CodeSelection) -> tuple[Hand, IntentDetail
         record = hand.record(names[0], "intent")
         within = hand.within(record.header.coalition)
         asked = shown_intent(within.reader().intent(record.id.hex()), record)
-        if chosen.files and asked["body"]["run"]["orchestrator"] == ORCHESTRATOR:
+        if chosen.files and _is_sql(asked):
             asked["statement"] = _statement_in(chosen.files[0])
         return within, asked
     return None
@@ -236,12 +240,12 @@ def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[AssetSource]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
-    sql, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
+    sql = asked.get("statement")
     digest = sql_source(Statement(bytes.fromhex(sql["salt"]), sql["text"])) if sql else b""
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
-    return [AssetSource(pattern, digest, [], look, asked if is_sql else None) for look in looks]
+    return [AssetSource(pattern, digest, [], look, asked if _is_sql(asked) else None) for look in looks]
 
 
 def _hands(hand: Hand) -> list[Hand]:
@@ -273,9 +277,7 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
     _require_kind(held[0], signing)
     holder, plan = hand.holder(signing.key, held[0]), Plan()
     named, hands = _intent_named(hand, chosen), _hands(hand)
-    asked = (
-        named[1] if named is not None and named[1]["body"]["run"]["orchestrator"] == ORCHESTRATOR else None
-    )
+    asked = named[1] if named is not None and _is_sql(named[1]) else None
     if named is not None and asked is not None:
         hands, pieces = [named[0]], []
     else:
@@ -299,9 +301,13 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
         lacks = (
             "" if own else f"the holder has no credential in the coalition {coalition_hand.coalition().name}"
         )
-        problems = [lacks or _problem(piece, held[0], signing) for piece in sources]
-        refused += [f"{s.look['asset']}: {why}" for s, why in zip(sources, problems, strict=True) if why]
-        if own is not None and (usable := [s for s, why in zip(sources, problems, strict=True) if not why]):
+        usable: list[AssetSource] = []
+        for piece in sources:
+            if why := lacks or _problem(piece, held[0], signing):
+                refused.append(f"{piece.look['asset']}: {why}")
+            else:
+                usable.append(piece)
+        if own is not None and usable:
             plan.parts.append((coalition_hand, holder_under(holder, own), usable))
     exact = {piece.pattern for piece in pieces if "*" not in piece.pattern and named is None}
     if not plan.parts or exact - {piece.pattern for piece in plan.pieces}:
@@ -403,11 +409,8 @@ def take_back(
         ConfigError: the record is no statement of this key that is left to withdraw.
     """
     record, held = hand.record(named, "observation"), credentials_for_run(hand, credential)
-    body, holder, header = (
-        body_of(record, Observation, "a statement"),
-        hand.holder(key, held[0]),
-        record.header,
-    )
+    body, header = body_of(record, Observation, "a statement"), record.header
+    holder = hand.holder(key, held[0])
     if body.claim not in OUTCOMES or header.key != holder.signer.key_id:
         raise ConfigError(
             f"{named} is not a statement about code that this key has signed: see comity code list"

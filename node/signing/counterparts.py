@@ -36,11 +36,13 @@ def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
 
 def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
+    if not hand.home.has_several:
+        return []
     kind, member = record.header.kind, record.header.member
     records: list[SignedRecord] = []
     # The command warns of a coalition that is out.
-    out = problems(hand.home) if hand.home.has_several else {}
-    for other in hands_of(hand) if hand.home.has_several else ():
+    out = problems(hand.home)
+    for other in hands_of(hand):
         if other.coalition_id() != record.header.coalition and other.home not in out:
             revoked = revoked_by(other, member)
             same = (held for held in known_records(other, kind, member) if _holder(held) == _holder(record))

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -103,19 +103,14 @@ def issued(
         _require_issuing_key(hand, above)
     else:
         author = hand.organization(organization_key, hand.coalition_id())
-    domains = hand.domains()
-    whole = partial(whole_pattern, member=author.member, domains=domains)
+    whole = partial(whole_pattern, member=author.member, domains=hand.domains())
     makes = [whole(text) for text in wish.assets or (() if wish.reads else ("**",))]
-    assets = patterns_of(
-        author.member,
-        [whole(text, of_everybody=True) for text in wish.reads],
-        makes,
-        (hand.within(author.coalition).domains_told() if wish.reads else ()) or [author.member],
-    )
+    reads = [whole(text, of_everybody=True) for text in wish.reads]
+    readable = hand.within(author.coalition).domains_told() if reads else ()
+    assets = patterns_of(author.member, reads, makes, readable or [author.member])
     body = _body(author.member, wish, assets, _subject_key(hand, wish), above)
-    previous = _previous(hand, wish)
-    if previous is not None:
-        body = replace(body, previous=previous)
+    if wish.previous:
+        body = replace(body, previous=_previous(hand, wish))
     if above is not None:
         bound = widened(body, credential_body(above))
         if bound is not None:
@@ -208,9 +203,7 @@ def _subject_key(hand: Hand, wish: CredentialOptions) -> PublicKey:
     return load_holder_key(companion(hand.home.key(NODE_KEY)))
 
 
-def _previous(hand: Hand, wish: CredentialOptions) -> bytes | None:
-    if not wish.previous:
-        return None
+def _previous(hand: Hand, wish: CredentialOptions) -> bytes:
     earlier = hand.credential(wish.previous)
     subject, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
     if subject != wanted:
@@ -231,9 +224,8 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
         if widened(replace(before, **{field: getattr(body, field)}), above)
     ]
     for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--rows-per-answer")):
-        lost += [f"{option} {getattr(before, field)}"] * bool(
-            getattr(before, field) and not getattr(body, field)
-        )
+        if getattr(before, field) and not getattr(body, field):
+            lost.append(f"{option} {getattr(before, field)}")
     return [f"it allows more than the credential before. To keep the limit, add {limit}" for limit in lost]
 
 
@@ -243,7 +235,7 @@ def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
     links = max(above.delegations, wanted.delegations + 1)
     classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))
     anew = f"issue the credential of {above.subject} anew, with {classes} --delegations {links}"
-    hints: dict[str, Any] = {
+    hints = {
         "delegations": f"It may delegate {above.delegations} more links, and the new one counts as one: {anew}.",
         "classes": (
             f"Its classes are {', '.join(above.classes)}, without {', '.join(foreign)}: name only those "
@@ -255,7 +247,7 @@ def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
         "purposes": f"Its purposes are {', '.join(above.purposes)}; name some of them (--purpose).",
         "validity": "It has expired, or expires before the new one.",
     }
-    return str(hints.get(bound, ""))
+    return hints.get(bound, "")
 
 
 @dataclass(frozen=True, slots=True)

@@ -369,11 +369,9 @@ class Hand:
         if out is not None:
             write_record(out, record)
             done["file"] = str(out)
+        done["published"] = publish
         if publish:
-            answer = self.operator().submit_record(record.encoded())
-            done |= {"published": True, "told": answer.get("told", [])}
-        else:
-            done["published"] = False
+            done["told"] = self.operator().submit_record(record.encoded()).get("told", [])
         return done
 
 

@@ -100,8 +100,7 @@ def _unknown(what: str, where: str, names: Iterable[str], known: Iterable[str]) 
         if name in choices:
             continue
         near = difflib.get_close_matches(name, choices, n=1)
-        listed = first_of(choices)
-        hint = f"did you mean {near[0]}?" if near else f"there are {listed or 'none'}"
+        hint = f"did you mean {near[0]}?" if near else f"there are {first_of(choices) or 'none'}"
         warnings.append(f"no {what} {name} is in {where}: {hint}")
     return warnings
 
@@ -111,14 +110,11 @@ def known_names(hand: Hand) -> KnownNames | None:
 
     None if neither of them has the names. Then there are no warnings.
     """
-    try:
+    with contextlib.suppress(NodeError, ConfigError):
         return _of_node(hand.reader().coalition())
-    except (NodeError, ConfigError):
-        pass
-    try:
+    with contextlib.suppress(ConfigError):
         return names_of_file(hand.coalition())
-    except ConfigError:
-        return None
+    return None
 
 
 def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
@@ -134,8 +130,7 @@ def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
     if not purpose or not names or purpose in names:
         return []
     near = difflib.get_close_matches(purpose, sorted(names))
-    choices = [*near, *sorted(names.difference(near))]
-    listed = first_of(choices)
+    listed = first_of([*near, *sorted(names.difference(near))])
     return [f"no policy and no credential in force names the purpose {purpose!r:.80}; there are {listed}"]
 
 
@@ -195,8 +190,9 @@ def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "")
     hand = Hand.of(home, None, coalition)
     if home is not None:
         hand.require_made()
-    for coalition_hand in (
-        hands_of(hand) if hand.home.undecided else [hand] if hand.home.coalition.exists() else ()
-    ):
-        members |= coalition_hand.coalition().in_force
+    if hand.home.undecided:
+        for coalition_hand in hands_of(hand):
+            members |= coalition_hand.coalition().in_force
+    elif hand.home.coalition.exists():
+        members |= hand.coalition().in_force
     return tuple(members.values()) or None

@@ -127,9 +127,7 @@ def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list
     Raises:
         ConfigError: the home belongs to no coalition.
     """
-    from comity.attestation.bundles.engine import ENGINES
     from comity.attestation.evidence.verifying import platform_caveats
-    from comity.protocol.deciding.editions import engine_for
 
     epoch = epoch_of(hand.coalition().epochs[-1])
     if member in epoch.publishers:
