@@ -208,9 +208,8 @@ def _candidates(
         for number, key in enumerate(keys, 1):
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
-                yield NotAdopted(
-                    asset=shown, partitions=0, why="its writer is a partner, who brings its lineage"
-                )
+                why = "its writer is a partner, who brings its lineage"
+                yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
                 why = f"it is in audit mode. Enforce it first: comity audit-mode end {shown}"
@@ -291,11 +290,10 @@ def _versions(
         except UnhashableError:
             content = UNBOUND
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            if not is_made_here:
-                content = UNBOUND
-            else:
+            if is_made_here:
                 missing, why = missing + 1, f"there are no data: {type(exc).__name__}: {exc}"[:WHY_CHARS]
                 continue
+            content = UNBOUND
         lake, content = (content, content.content) if isinstance(content, InLake) else (None, content)
         if partition and content.bound_by == "table" and not content.rows:
             missing, why = missing + 1, "the table has no rows of it"

@@ -80,16 +80,17 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     entries = [value for key, value in sorted(metadata.items()) if key.startswith(GATE_PREFIX)]
     if not entries:
         return None
-    first, *others = (_read(value) for value in entries)
+    gates = [_read(value) for value in entries]
+    first, *others = gates
     bare = partial(
         msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourcesForm()
     )
     if any(bare(other) != bare(first) for other in others):
         raise SeveralGatesError("definitions of this code location were governed with different options")
-    stores = {name: kind for gate in (first, *others) for name, kind in gate.stores.items()}
-    purposes = {name: purpose for gate in (first, *others) for name, purpose in gate.purposes.items()}
-    unseen = tuple(sorted({name for gate in (first, *others) for name in gate.unseen}))
-    forms = [gate.sources for gate in (first, *others)]
+    stores = {name: kind for gate in gates for name, kind in gate.stores.items()}
+    purposes = {name: purpose for gate in gates for name, purpose in gate.purposes.items()}
+    unseen = tuple(sorted({name for gate in gates for name in gate.unseen}))
+    forms = [gate.sources for gate in gates]
     pairs = [(name, [form.lists[at] for at in ats]) for form in forms for name, ats in form.assets.items()]
     sources = dict(pairs)
     return msgspec.structs.replace(
@@ -97,7 +98,7 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         stores=dict(sorted(stores.items())),
         purposes=purposes,
         unseen=unseen,
-        pooled=tuple(sorted({name for facts in (first, *others) for name in facts.pooled})),
+        pooled=tuple(sorted({name for facts in gates for name in facts.pooled})),
         sources=form_of(sources),
         # If two files have governed an asset, only its step knows which was the last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),

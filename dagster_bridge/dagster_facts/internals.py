@@ -374,7 +374,7 @@ def remove_gate(op: dg.OpDefinition) -> None:
         return
     function: Any = op.compute_fn
     decorated = isinstance(function, DecoratedOpFunction)
-    gated: Any = function.decorated_fn if decorated else function
+    gated: Any = function_of(op)
     before: Any = function._replace(decorated_fn=gated.__wrapped__) if decorated else gated.__wrapped__
     op._compute_fn = before  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 

@@ -69,16 +69,10 @@ def mode_of(manager: Any, context: Any) -> Mode:
     """The way in which an IO manager for lake tables will write an output."""
     from comity.steps.lakes.writing import DROP_FIRST, Mode
 
-    kind, early, config = (
-        lake_kind(manager),
-        _entries(context.definition_metadata),
-        _entries(context.resource_config),
-    )
-    by = (
-        early.get("partition_by" if kind == _POLARS else "partition_expr")
-        if context.has_asset_partitions
-        else None
-    )
+    kind = lake_kind(manager)
+    early, config = _entries(context.definition_metadata), _entries(context.resource_config)
+    partition_setting = "partition_by" if kind == _POLARS else "partition_expr"
+    by = early.get(partition_setting) if context.has_asset_partitions else None
     columns: Any = [by] if isinstance(by, str) else list(_entries(by).values())
     keys: Any = ()
     if kind == _ICEBERG:

@@ -220,9 +220,10 @@ def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None
         if not storing.step_context.instance.fetch_materializations(query, limit=1).records:
             return None
         name = storing.asset_key.to_user_string()
-        raise _unknown(
+        raise unwritable(
+            "columns_changed",
             f"{type(manager).__name__} cannot load the version before, so nobody can tell which columns its table has"
-            f" ({_in_short(exc)}). If that version is gone for good, run `dagster asset wipe {name}`"
+            f" ({_in_short(exc)}). If that version is gone for good, run `dagster asset wipe {name}`",
         ) from exc
     columns = getattr(table, "columns", None)
     return None if columns is None else KeptTable("", tuple(map(str, columns)))
@@ -245,7 +246,8 @@ def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | Non
     if listed is not None and not listed:
         return None
     what = "it cannot be read" if listed else "its database does not say whether the table exists"
-    raise _unknown(f"nobody can tell which columns the table {name} has: {what} ({error})")
+    message = f"nobody can tell which columns the table {name} has: {what} ({error})"
+    raise unwritable("columns_changed", message)
 
 
 def _nullable_by_column(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
@@ -272,10 +274,6 @@ def _run_query(connection: Any, question: str) -> tuple[list[str], list[tuple[An
         return [str(column[0]) for column in cursor.description], cursor.fetchall()
     rows = connection.query(question).result()
     return [column.name for column in rows.schema], [tuple(row.values()) for row in rows]
-
-
-def _unknown(message: str) -> UnwritableError:
-    return unwritable("columns_changed", message)
 
 
 def _in_short(error: Exception) -> str:

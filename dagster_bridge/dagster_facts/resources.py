@@ -46,11 +46,7 @@ def _resource(within: Any, path: str) -> Generator[object]:
     key, *attributes = path.split(".")
     with contextlib.ExitStack() as stack:
         if isinstance(within, dg.Definitions):
-            own = {
-                name: value
-                for assets in assets_defs_of(within)
-                for name, value in assets.resource_defs.items()
-            }
+            own = dict(pair for assets in assets_defs_of(within) for pair in assets.resource_defs.items())
             built = _built(wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack)
         elif key in within.scoped_resources_builder.resource_instance_dict:
             built = within.scoped_resources_builder.build({key})

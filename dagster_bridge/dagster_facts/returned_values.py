@@ -9,6 +9,7 @@ import ast
 import contextlib
 import inspect
 import re
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import NoneType, UnionType
@@ -34,7 +35,7 @@ TELLING: Final = (NoneType, int, float)
 """Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
 ReturnKind: TypeAlias = Literal["query", "itself", "unknown"]
 """A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
-_SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
+SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,15 @@ def origins_in(assets: Any) -> Iterator[Origin]:
         yield Origin(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
 
 
+def syntax_of(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
+    """The parsed definition of a function; None if its source cannot be read."""
+    try:
+        (definition,) = ast.parse(textwrap.dedent(_source_of(function))).body
+    except (ValueError, SyntaxError):
+        return None
+    return definition if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)) else None
+
+
 def _is_open(kind: type) -> bool:
     """Whether values of other classes fit this annotation."""
     return inspect.isabstract(kind) or bool(getattr(kind, "_is_protocol", False))
@@ -118,7 +128,7 @@ class _Source:
                 shared = (part for part in ast.walk(first) if isinstance(part, (ast.Nonlocal, ast.Global)))
                 self._assigned_elsewhere.update(name for part in shared for name in part.names)
         for node in self._nodes:
-            self._nodes += () if isinstance(node, _SCOPES) else ast.iter_child_nodes(node)
+            self._nodes += () if isinstance(node, SCOPES) else ast.iter_child_nodes(node)
 
     def kinds(self) -> set[type]:
         """The classes of the values that the output may get. `object` stands for any class."""

@@ -39,23 +39,21 @@ class KeepsVersions(Protocol):
 
 def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> Stores:
     """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
-    return {name: kind for name, kind in _stores(definitions) if name not in elsewhere}
-
-
-def _stores(definitions: dg.Definitions) -> Iterator[tuple[str, Reversibility]]:
+    stores: dict[str, Reversibility] = {}
     shared: Mapping[str, Any] = definitions.resources or {}
     for assets in assets_defs_of(definitions):
         own: Mapping[str, Any] = assets.resource_defs
         outputs = {output.name: output for output in assets.node_def.output_defs}
         for name, key in assets.keys_by_output_name.items():
-            output = outputs.get(name)
+            output, path = outputs.get(name), "/".join(key.path)
             if output is None or output.dagster_type.is_nothing:
                 # Its function writes the data itself, to an unknown place.
                 continue
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = own.get(manager_key, shared.get(manager_key))
-            if isinstance(manager, KeepsVersions):
-                yield "/".join(key.path), manager.reversibility
+            if isinstance(manager, KeepsVersions) and path not in elsewhere:
+                stores[path] = manager.reversibility
+    return stores
 
 
 def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:

@@ -22,7 +22,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import (
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
-from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
+from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import StepForm
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.writing.identifiers import sha256
@@ -56,9 +56,7 @@ class StepFacts:
         return frozenset(step_input.asset for step_input in self.form.inputs)
 
 
-def step_facts(
-    context: StepExecutionContext, stores: Stores = NO_STORES, unseen: Collection[str] = ()
-) -> StepFacts:
+def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection[str]) -> StepFacts:
     """Read the facts of a step's unit of work.
 
     Args:
@@ -120,13 +118,9 @@ def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]
     if run.step_keys_to_execute is not None and not within.issubset(run.step_keys_to_execute):
         # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
         # with the same configuration count.
-        earlier = (context.instance.get_run_by_id(run_id) for run_id in resumes)
-        same = (
-            other
-            for other in earlier
-            if other is not None and configuration_of(other) == configuration_of(run)
-        )
-        return (run.run_id, *(other.run_id for other in same))
+        earlier = filter(None, map(context.instance.get_run_by_id, resumes))
+        same = (other.run_id for other in earlier if configuration_of(other) == configuration_of(run))
+        return (run.run_id, *same)
     return (run.run_id,) if within or context.previous_attempt_count == 0 else ()
 
 
@@ -162,8 +156,7 @@ def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str,
     if root is None or parent is None:
         return ()
     group = instance.get_runs(dg.RunsFilter(tags={_ROOT_TAG: root}), limit=RESUMED_MAX)
-    above = (instance.get_run_by_id(run_id) for run_id in {root, parent})
-    earlier = [*group, *(other for other in above if other is not None)]
+    earlier = [*group, *filter(None, map(instance.get_run_by_id, {root, parent}))]
     return tuple(sorted({other.run_id for other in earlier if other.is_finished} - {run.run_id}))
 
 

@@ -53,17 +53,12 @@ class CheckReports:
                 # The check was not selected. Dagster raises an error, or only logs it.
                 continue
             only_warns, asset = check_result.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
-            form = CheckForm(
-                asset,
-                "",
-                check[:CHECK_NAME_MAX],
-                check_result.passed,
-                severity="warn" if only_warns else "error",
-            )
+            name, passed = check[:CHECK_NAME_MAX], check_result.passed
+            form = CheckForm(asset, "", name, passed, severity="warn" if only_warns else "error")
             versions = self._versions(asset)
             if not versions:
                 self._waiting.append(form)
-                if is_blocking and not check_result.passed and not only_warns:
+                if is_blocking and not passed and not only_warns:
                     self._failed_blocking.setdefault(asset, form.check)
             for partition, version in versions:
                 self._report(context, replace(form, partition=partition, actuation=version))

@@ -28,9 +28,7 @@ def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> N
         name = name_in(context, key)
         if not step.comparison().has_classes:
             return
-        for partition in (
-            step_input.partition for step_input in step.form.inputs if step_input.asset == name
-        ):
+        for partition in step.partitions_read(name):
             try:
                 value = load(partition)
             except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything

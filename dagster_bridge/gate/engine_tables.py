@@ -120,16 +120,14 @@ class EngineTables:
             if not has_query:
                 require_checkable(under_permit.permitted, under_permit.declared)
             with self.opened(context, key) as target:
-                filters = _partition_filters(context, key, target, partitions_of(context, key))
+                filters = _partition_filters(context, key, target)
                 if has_query:
                     from comity.steps.engines.publishing import require_publishable
 
                     require_publishable(target, under_permit.permitted, filters)
                 else:
-                    self.before[key] = (
-                        under_permit,
-                        look_before(target, under_permit.permitted, filters, self._table_names(context)),
-                    )
+                    before = look_before(target, under_permit.permitted, filters, self._table_names(context))
+                    self.before[key] = under_permit, before
 
     def publish(
         self,
@@ -156,7 +154,7 @@ class EngineTables:
             require_together(permitted)
             if permitted:
                 self._require_only_inputs_read(context, key, target, query)
-            filters = _partition_filters(context, key, target, partitions_of(context, key))
+            filters = _partition_filters(context, key, target)
             subject = subject_column(metadata_in(context, key))
             return publish(target, query, next(iter(permitted), None), filters, subject)
 
@@ -210,7 +208,7 @@ class EngineTables:
     ) -> dict[str, MeasuredVersion]:
         what = f"the function has run, and {name_in(context, key)} is not recorded"
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
-            filters = _partition_filters(context, key, target, partitions_of(context, key))
+            filters = _partition_filters(context, key, target)
             subject = subject_column(metadata_in(context, key))
             _, before = self.before.pop(key, (under_permit, TableBefore()))
             return look_after(
@@ -240,7 +238,7 @@ class EngineTables:
                 is_view = name[-1] not in engine.beside(name)
                 if is_view:
                     return
-                for belongs in _partition_filters(context, key, target, partitions_of(context, key)).values():
+                for belongs in _partition_filters(context, key, target).values():
                     rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
                     require_within(rows, under_permit.permitted)
 
@@ -273,7 +271,7 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
 
 
 def _partition_filters(
-    context: StepExecutionContext, key: dg.AssetKey, target: Target, partitions: Iterable[str]
+    context: StepExecutionContext, key: dg.AssetKey, target: Target
 ) -> dict[str, PartitionFilter]:
-    node = context.job_def.asset_layer.get(key)
+    node, partitions = context.job_def.asset_layer.get(key), partitions_of(context, key)
     return {partition: belongs_in(node, partition, target.table.partition_column) for partition in partitions}

@@ -315,6 +315,9 @@ class GovernedStep(Course):
             }
         return self._output_keys.items()
 
+    def partitions_read(self, asset: str) -> list[str]:
+        return [step_input.partition for step_input in self.form.inputs if step_input.asset == asset]
+
     def _has_unlisted_columns(self, result: object) -> bool:
         """Whether the permit lists columns, and a result is a table with further columns."""
         declared = {column for output in self.answer.outputs for column in output.columns}
@@ -515,9 +518,7 @@ class GovernedStep(Course):
         for name, place in places.items():
             if place is None or self.unbound.reads == "allow":
                 continue
-            partitions = sorted(
-                step_input.partition for step_input in self.form.inputs if step_input.asset == name
-            )
+            partitions = sorted(self.partitions_read(name))
             if isinstance(place, Table):
                 EngineInput(self, self.tables, context, keys[name]).verify(partitions)
                 continue

@@ -7,13 +7,12 @@ by run are apart as well.
 from __future__ import annotations
 
 import ast
-import inspect
-import textwrap
 from collections.abc import Iterator
 from typing import Any, Final, get_origin
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, function_of, keeps_by_run
 from comity.dagster_bridge.dagster_facts.project_managers import folder_of_values
+from comity.dagster_bridge.dagster_facts.returned_values import SCOPES, syntax_of
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.output_stores import BindsContent, PreviewWrites, manager_of, writer_of
 from comity.node.client import TermForm
@@ -51,17 +50,14 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
 
 def _stores_by_itself(function: object) -> bool:
     """Whether the source of a function shows that it returns no value, so that it stores its data by itself."""
-    try:
-        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
-    except (OSError, TypeError, ValueError, SyntaxError):
-        return False
-    if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
+    definition = syntax_of(function)
+    if definition is None:
         return False
     results: list[ast.expr | None] = []
     pending: list[ast.AST] = list(definition.body)
     while pending:
         node = pending.pop()
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)):
+        if isinstance(node, SCOPES):
             continue
         if isinstance(node, ast.YieldFrom) or (_called_name(node) == _RESULT and _may_pass_value(node)):
             return False

@@ -232,22 +232,18 @@ class ProjectStores:
         name, run_and_step = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
         step.require_storable(context, output.output_name, key, has_value=True)
-        under_permit, managed = (
-            cast("OutputUnderPermit", under_permit),
-            ManagedOutput(step, context, key, manager, output),
-        )
+        under_permit = cast("OutputUnderPermit", under_permit)
+        managed = ManagedOutput(step, context, key, manager, output)
         try:
             step.require_same_code()
             step.checks.require_none_bars(name)
             self._opened[run_and_step] = keep_open(manager, context, output)
             managed.hand_over()
         except UnwritableError as exc:
+            text = f"{name} is not written: {exc}"
             if exc.cause.code == NOT_ENFORCEABLE:
-                raise refused_late(
-                    under_permit, f"{name} is not written: {exc}", output.value, exc.cause
-                ) from exc
-            text = f"{name} is not written: {exc}; the previous version stays"
-            raise WriteRefused(text, [exc.cause], step.answer) from exc
+                raise refused_late(under_permit, text, output.value, exc.cause) from exc
+            raise WriteRefused(f"{text}; the previous version stays", [exc.cause], step.answer) from exc
         except EngineFailedError as exc:
             raise unusable(
                 WriteRefused, f"{name} is not written, and the previous version stays", exc
@@ -303,10 +299,8 @@ class ProjectStores:
         manager = _storing_manager(step_context, key, output)
         if isinstance(manager, BindsContent):
             return
-        name, under_permit = (
-            name_in(step_context, key),
-            cast("OutputUnderPermit", step.under_permit(step_context, key)),
-        )
+        name = name_in(step_context, key)
+        under_permit = cast("OutputUnderPermit", step.under_permit(step_context, key))
         managed = self._being_stored.pop((step_context.run_id, step_context.step.key), None)
         kept_output = managed or _hand_over_stored(step, step_context, key, output)
         if isinstance(kept_output, ManagedOutput):

@@ -51,13 +51,10 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
 
 def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
     """Warn if an output that is made without a permit names a column of subjects."""
-    keys = (output.properties.asset_key for output in context.step.step_outputs if output.name == output_name)
-    for key in keys:
-        if key is not None and SUBJECT in metadata_in(context, key):
-            context.log.warning(
-                "Comity: %s gets no index of subjects, because no policy is enforced for it.",
-                key.to_user_string(),
-            )
+    key = context.step.step_output_named(output_name).properties.asset_key
+    if key is not None and SUBJECT in metadata_in(context, key):
+        text = "Comity: %s gets no index of subjects, because no policy is enforced for it."
+        context.log.warning(text, key.to_user_string())
 
 
 def subjects_of(

@@ -157,9 +157,7 @@ class Samples(dg.IOManager):
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)
         files: dict[Format, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
-        form: Format | None = next(
-            (file_format for file_format in files if files[file_format].is_file()), None
-        )
+        form: Format | None = next((kind for kind, file in files.items() if file.is_file()), None)
         if form is None or self._lacking:
             raise InputMissing(
                 f"{name} is a partner's asset, and only your organization's node can admit it. To develop without"

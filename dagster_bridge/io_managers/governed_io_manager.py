@@ -7,8 +7,8 @@ it. It parses exactly the content that was hashed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
@@ -48,7 +48,7 @@ from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import with_article
 from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
+from comity.steps.course.errors import ReadRefused, WriteRefused, missing, refusing, unusable
 from comity.steps.course.reading import KeyOf, opened, verified
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.node_access.governed_assets import read_governed_assets
@@ -123,18 +123,6 @@ class Reader:
         if self.gate is not None:
             return self.gate.client()
         return client_of(self.home)
-
-
-@contextmanager
-def _refusing_store_errors(key: dg.AssetKey) -> Generator[None]:
-    """Turn the errors of a store into the refusal of an asset."""
-    name = "/".join(key.path)
-    try:
-        yield
-    except UnwritableError as exc:
-        raise WriteRefused(f"{name} is not materialized: {exc}", [exc.cause]) from exc
-    except (FileError, ConfigError) as exc:
-        raise unusable(WriteRefused, f"{name} is not materialized", exc) from exc
 
 
 class GovernedIOManager(dg.ConfigurableIOManager):
@@ -232,13 +220,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             self.before_work(course, key, outputs)
 
     def _check_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
-        with _refusing_store_errors(key):
+        with refusing(WriteRefused, f"{'/'.join(key.path)} is not materialized", None):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             course.require_place(self._store(), slots)
 
     @as_failures()
     def _check_way(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
-        with _refusing_store_errors(key):
+        with refusing(WriteRefused, f"{'/'.join(key.path)} is not materialized", None):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             self._store().require_place(way, slots, outputs)
 
@@ -309,20 +297,15 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """
         if not context.has_asset_key:
             value = self._intermediate().load_input(context)
-            return (
-                opened_value(_step_of_op(context.step_context), value)
-                if isinstance(value, SealedValue)
-                else value
-            )
+            if isinstance(value, SealedValue):
+                return opened_value(_step_of_op(context.step_context), value)
+            return value
         shown = context.asset_key.to_user_string()
-        try:
-            return self._load(context)
-        except UnwritableError as exc:
-            raise ReadRefused(f"{shown} is not read: {exc}", [exc.cause]) from exc
-        except FileMissingError as exc:
-            raise missing(f"{shown} is not read: {exc}", shown) from exc
-        except (FileError, ConfigError) as exc:
-            raise unusable(ReadRefused, f"{shown} is not read", exc) from exc
+        with refusing(ReadRefused, f"{shown} is not read", None):
+            try:
+                return self._load(context)
+            except FileMissingError as exc:
+                raise missing(f"{shown} is not read: {exc}", shown) from exc
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion:
         """The version of one partition that is in its place, whether or not a record vouches for it.
@@ -403,18 +386,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]
     ) -> Iterator[tuple[str, StoredVersion[Any]]]:
         """The version of each partition, verified if the asset is governed."""
+        options = context.definition_metadata or {}
         asset = asset.expecting(partitions) if isinstance(asset, StoredAsset) else asset
         for partition in partitions:
             try:
                 if reader.verifies(asset):
-                    version = reader.admitted(
-                        asset, partition, (context.definition_metadata or {}).get(KEY_OF)
-                    )
+                    version = reader.admitted(asset, partition, options.get(KEY_OF))
                     self._admitted(reader, asset, partition, version)
                 else:
                     version = asset.find(partition)
             except FileMissingError:
-                if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
+                if not partition or not options.get(MISSING_ALLOWED):
                     raise
                 context.log.warning(
                     "Comity: %s is not there yet, and is left out.", words_of(asset.name, partition)

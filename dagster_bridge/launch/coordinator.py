@@ -128,13 +128,8 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if run.tags[HOLD_TAG] == HELD:
             standing = _standings(launcher, [run]).get(run_id) if launcher is not None else None
             decision = _decision(run, standing)
-            tell(
-                self._instance,
-                run,
-                f"Cancelled while held. {words_of(decision)}",
-                table_of(decision),
-                type(self),
-            )
+            message = f"Cancelled while held. {words_of(decision)}"
+            tell(self._instance, run, message, table_of(decision), type(self))
         cancelled = super().cancel_run(run_id)
         if cancelled:
             self._instance.add_run_tags(run_id, over_tags(run.tags))
@@ -205,13 +200,11 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
         intents = run.tags.get(INTENT)
         others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
-        going = (
-            other.run_id
-            for other in others
-            if other.run_id != run.run_id
-            and (other.status != dg.DagsterRunStatus.QUEUED or other.tags.get(HOLD_TAG) != HELD)
-        )
-        return next(going, "")
+        for other in others:
+            is_held = other.status == dg.DagsterRunStatus.QUEUED and other.tags.get(HOLD_TAG) == HELD
+            if other.run_id != run.run_id and not is_held:
+                return other.run_id
+        return ""
 
     def _end_withdrawn(
         self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: RunStanding

@@ -68,17 +68,10 @@ class Decision:
     @property
     def outcome(self) -> str:
         """The outcome in the words of a vote."""
-        if self.word == "proceed" and any(
-            step.answer.outcome == "restrict" and not step.foreseen for step in self.said
-        ):
+        outcomes = {step.answer.outcome for step in self.said if not step.foreseen}
+        if self.word == "proceed" and "restrict" in outcomes:
             return "restrict"
-        words: Mapping[RunAction, str] = {
-            "proceed": "execute",
-            "narrow": "restrict",
-            "hold": "defer",
-            "refuse": "refuse",
-        }
-        return words[self.word]
+        return {"proceed": "execute", "narrow": "restrict", "hold": "defer", "refuse": "refuse"}[self.word]
 
     def terms(self) -> list[TermForm]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
@@ -96,13 +89,13 @@ PROCEED: Final = Decision("proceed")
 """The decision about a run for which nobody is asked."""
 
 
-def held(cause: TermForm) -> Decision:
+def held(code: str, message: str) -> Decision:
     """Hold a run because nobody could be asked."""
-    return Decision("hold", causes=(cause,))
+    return Decision("hold", causes=(TermForm(code, message=message),))
 
 
-def refused(cause: TermForm) -> Decision:
-    return Decision("refuse", causes=(cause,))
+def refused(code: str, message: str) -> Decision:
+    return Decision("refuse", causes=(TermForm(code, message=message),))
 
 
 def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
@@ -115,11 +108,8 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     """
     now = {unit.name: reply for unit, reply in zip(facts.now, answer.steps, strict=True)}
     later = {unit.name: reply for unit, reply in zip(facts.later, answer.later, strict=True)}
-    steps = tuple(
-        StepDecision(unit.name, now[unit.name] if unit.name in now else later[unit.name])
-        for unit in facts.units
-        if unit.name in now or unit.name in later
-    )
+    replies: dict[str, StepAnswer | ExplainAnswer] = {**later, **now}
+    steps = tuple(StepDecision(unit.name, replies[unit.name]) for unit in facts.units if unit.name in replies)
     if any(reply.outcome in UNDECIDED for reply in now.values()):
         return Decision("hold", steps, held_already=answer.held_already)
     everything = {slot for unit in facts.units for slot in unit.slots}

@@ -316,12 +316,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         graph, metadata = described
         try:
             gate = gate_facts(metadata)
-            stores, unseen = (
-                (gate.stores, frozenset(gate.unseen)) if gate is not None else ({}, frozenset[str]())
-            )
-            facts = launch_facts(
-                run, graph, self._instance, stores, unseen, gate.pooled if gate is not None else ()
-            )
+            if gate is None:
+                facts = launch_facts(run, graph, self._instance, {}, ())
+            else:
+                facts = launch_facts(run, graph, self._instance, gate.stores, set(gate.unseen), gate.pooled)
         except SeveralGatesError:
             # Each step knows its own gate, so the steps ask.
             return PROCEED
@@ -330,23 +328,21 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             with contextlib.suppress(ConfigError):
                 if not may_govern(self.place(), *assets_concerned(run, graph, self._instance)):
                     return PROCEED
-            return refused(TermForm("facts_invalid", message=_first_line(exc)))
+            return refused("facts_invalid", str(exc).strip().partition("\n")[0][:500])
         return PROCEED if facts is None else self._ask_for(run, gate, facts)
 
     def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> Decision:
         try:
             governed = read_governed_assets(self.place())
         except ConfigError as exc:
-            return held(TermForm("config_wrong", message=str(exc)))
+            return held("config_wrong", str(exc))
         if governed is not None and not governed.concerns(facts.made, facts.origins):
             return PROCEED
         if gate is None and governed is None:
-            return held(
-                TermForm("governed_list_missing", message="the node has not said yet what is governed")
-            )
+            return held("governed_list_missing", "the node has not said yet what is governed")
         if gate is None:
             message = "these definitions have governed assets, and were not passed through govern()"
-            return refused(TermForm("definitions_not_governed", message=message))
+            return refused("definitions_not_governed", message)
         if gate.asks_at_step or not facts.now:
             return PROCEED
         form = _form_of(self._instance, run, gate, facts, holds=self._holds())
@@ -359,12 +355,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 raise AnswerInvalidError("the node has not answered for each step: it is of another version")
             return decide(facts, answer)
         except (NotPermittedError, FormInvalidError) as exc:
-            return refused(TermForm(exc.code, message=str(exc)))
+            return refused(exc.code, str(exc))
         except NodeError as exc:
             # The decision is unknown: the run waits, and nothing is lost. A proxy without a node behind it answers 404.
-            return held(TermForm(exc.code, message=str(exc)))
+            return held(exc.code, str(exc))
         except ConfigError as exc:
-            return held(TermForm("config_wrong", message=str(exc)))
+            return held("config_wrong", str(exc))
 
     def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: Decision) -> None:
         tags = {LAUNCH_TAG: HANDED} | over_tags(run.tags) | retry_tags(self._instance, run)
@@ -518,8 +514,3 @@ def _is_recurring(run: dg.DagsterRun) -> bool:
     """
     by_hand = run.parent_run_id is not None and _RETRY_TAG not in run.tags and not continued_run(run)
     return not by_hand and any(run.tags.get(tag) for tag in _RECURRING)
-
-
-def _first_line(exc: Exception) -> str:
-    """The first line of an error message."""
-    return str(exc).strip().partition("\n")[0][:500]

@@ -55,18 +55,14 @@ def parts_of(facts: LaunchFacts, slots: frozenset[Slot]) -> tuple[Part, ...]:
     are one part.
     """
     keys = {name: key for unit in facts.units for name, key in unit.keys.items()}
+    in_run = frozenset(keys.values())
     selections: list[tuple[str, frozenset[dg.AssetKey]]] = []
     for partition in facts.partitions or ("",):
         wanted = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
-        selections.append((partition, _whole_sets(wanted, facts.graph, frozenset(keys.values()))))
+        whole = (key for key in wanted if facts.graph.get(key).execution_set_asset_keys & in_run <= wanted)
+        selections.append((partition, frozenset(whole)))
     has_dimensions = isinstance(partitions_among(facts.graph, keys.values()), dg.MultiPartitionsDefinition)
     return tuple(_ranges(selections, has_dimensions=has_dimensions))
-
-
-def _whole_sets(
-    wanted: set[dg.AssetKey], graph: AssetGraph, in_run: frozenset[dg.AssetKey]
-) -> frozenset[dg.AssetKey]:
-    return frozenset(key for key in wanted if graph.get(key).execution_set_asset_keys & in_run <= wanted)
 
 
 def _ranges(

@@ -85,8 +85,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         if local:
             return dg.SkipReason("a local node has no partners: set COMITY_HOME to watch their assets")
         try:
-            asked, place = client_and_place(home, client)
-            rows = newest_of_partners(asked, place, shared)
+            rows = newest_of_partners(*client_and_place(home, client), shared)
         except (NodeError, ConfigError) as exc:
             # The next look after the node answers again requests the missed runs.
             return dg.SkipReason(f"the node was not asked: {exc}")
@@ -140,7 +139,7 @@ def _newest(watched: Sequence[str], rows: Iterable[PartnerAsset]) -> dict[str, d
 def _complete_partitions(by_asset: Mapping[str, Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
     """The actuations of all watched assets, for each partition that all have."""
     partitions = {partition for versions in by_asset.values() for partition in versions}
-    if any(partition for partition in partitions):
+    if any(partitions):
         partitions.discard("")
     complete: dict[str, tuple[str, ...]] = {}
     for partition in sorted(partitions)[:PARTITIONS_MAX]:

@@ -54,9 +54,8 @@ class DeclaredTable:
                 return replace(UNBOUND, bound_by="table")
             if (kind := recorded_as(partition)) and is_of_rows(kind):
                 return recorded_content(target, belongs, kind)
-            return (
-                replace(UNBOUND, bound_by="") if self.table.digest and (belongs or not partition) else UNBOUND
-            )
+            gets_digest = self.table.digest and (belongs or not partition)
+            return replace(UNBOUND, bound_by="") if gets_digest else UNBOUND
 
     def checked(self, permitted: PermittedOutput) -> MeasuredVersion:
         """The content of a partition, if it is within its permit. Raises as `look_after`."""

@@ -260,11 +260,8 @@ def _storage_notes(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, s
         by_itself = output.dagster_type.is_nothing
         placed = DATA in assets.metadata_by_key.get(key, {})
         resource = "" if output.io_manager_key == IO_MANAGER else f"the resource {output.io_manager_key}"
-        yield (
-            key,
-            "its function stores the data by itself" if by_itself and not placed else "",
-            "its function" if by_itself else resource,
-        )
+        unbound = "its function stores the data by itself" if by_itself and not placed else ""
+        yield key, unbound, "its function" if by_itself else resource
 
 
 # Running once
@@ -345,16 +342,8 @@ def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
 
 
 def _outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
-    blank: dict[str, Any] = {
-        "step": "",
-        "partition": "",
-        "bound": "",
-        "intent": "",
-        "at": 0.0,
-        "causes": [],
-        "message": "",
-    }
-    return {"assets": assets, "outcome": outcome, **blank, **more}
+    blank = dict.fromkeys(("step", "partition", "bound", "intent"), "")
+    return {"assets": assets, "outcome": outcome, **blank, "at": 0.0, "causes": [], "message": "", **more}
 
 
 def _made(event: dg.DagsterEvent, at: float) -> dict[str, Any]:

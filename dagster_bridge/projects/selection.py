@@ -89,9 +89,8 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
 def _functions(graph: Any, keys: set[dg.AssetKey]) -> Iterator[dg.AssetsDefinition]:
     """The functions that make or check any of these assets."""
     for function in graph.assets_defs:
-        if function.keys & keys or (
-            not function.keys and any(check.asset_key in keys for check in function.check_keys)
-        ):
+        concerned = function.keys or {check.asset_key for check in function.check_keys}
+        if concerned & keys:
             yield function
 
 
@@ -121,10 +120,8 @@ def add_partition(
     partitions: Iterable[dg.PartitionsDefinition[Any] | None], partition: str, instance: dg.DagsterInstance
 ) -> None:
     """Add a partition that none of these has to those that are dynamic: in a trial, no sensor has added any."""
-    if (
-        all(partition_lacking(defined, partition, instance) for defined in partitions if defined is not None)
-        and partition
-    ):
+    reasons = (partition_lacking(kind, partition, instance) for kind in partitions if kind is not None)
+    if all(reasons) and partition:
         for definition in partitions:
             if isinstance(definition, dg.DynamicPartitionsDefinition) and definition.name:
                 instance.add_dynamic_partitions(definition.name, [partition])
@@ -134,10 +131,10 @@ def partition_lacking(
     partitions: dg.PartitionsDefinition[Any] | None, partition: str, instance: dg.DagsterInstance
 ) -> str:
     """The reason why a run cannot make an asset of these partitions; empty if it can."""
-    known = (
-        partitions.get_partition_keys(dynamic_partitions_store=instance) if partitions is not None else None
-    )
-    if known is None or partition in known:
+    if partitions is None:
+        return ""
+    known = partitions.get_partition_keys(dynamic_partitions_store=instance)
+    if partition in known:
         return ""
     if partition:
         return f"it has no partition {partition!r}"
@@ -154,11 +151,7 @@ def configuration_lacking(job: dg.JobDefinition) -> str:
         if unset:
             return f"the environment variable {unset[1]} is not set"
         example = _EXAMPLE.search(message)
-        return (
-            f"it needs a configuration, e.g. {example[1]}"
-            if example
-            else f"it needs a configuration: {message}"
-        )
+        return "it needs a configuration" + (f", e.g. {example[1]}" if example else f": {message}")
     return ""
 
 
@@ -230,12 +223,10 @@ def _hint(graph: Any, text: str) -> str:
     near = list(dict.fromkeys(_nearest(text, names, groups)))[:NEAR_MAX]
     if near:
         return f"; near names are {', '.join(near)}"
+    if not names:
+        return "; the project materializes no asset"
     more = ", ..." if len(names) > LISTED_MAX else ""
-    return (
-        f"; there are {', '.join(names[:LISTED_MAX])}{more}"
-        if names
-        else "; the project materializes no asset"
-    )
+    return f"; there are {', '.join(names[:LISTED_MAX])}{more}"
 
 
 def _nearest(text: str, names: list[str], groups: list[str]) -> Iterator[str]:

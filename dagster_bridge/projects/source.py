@@ -90,22 +90,19 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
     """An input if the node admits its content, and else None."""
 
     def kept() -> tuple[MeasuredVersion, object]:
-        return (
-            (manager.kept(context), UNREAD)
-            if isinstance(manager, BindsContent)
-            else kept_by(manager, context)
-        )
+        if isinstance(manager, BindsContent):
+            return manager.kept(context), UNREAD
+        return kept_by(manager, context)
 
     metadata = context.definition_metadata or {}
     metadata[_FIRST].setdefault(context.asset_key, (manager, context))
-    partition = metadata[_WANTED].partition
-    if (lake := lake_of(manager, context, partition)) is not None and metadata[_WANTED].admits(
-        lake.content()
-    ):
+    wanted: WantedPartition = metadata[_WANTED]
+    lake = lake_of(manager, context, wanted.partition)
+    if lake is not None and wanted.admits(lake.content()):
         table = lake.table()
-        return table if lake.is_same(lake_of(manager, context, partition)) else None
+        return table if lake.is_same(lake_of(manager, context, wanted.partition)) else None
     content, value = kept()
-    if not metadata[_WANTED].admits(content):
+    if not wanted.admits(content):
         return None
     if value is not UNREAD:
         return value

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import ast
 import csv
-import inspect
 import re
-import textwrap
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,8 +21,10 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
     COLUMN_SCHEMA,
     DBT_ID,
     DBT_MANIFEST,
+    schema_columns,
 )
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
+from comity.dagster_bridge.dagster_facts.returned_values import syntax_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
 from comity.steps.project_stores.enforceable import NO_ROWS
 from comity.steps.storage.exchange.partner_copies import published_by
@@ -150,9 +150,8 @@ def _seed_columns(seed: Mapping[str, Any]) -> list[str]:
 def _columns_in(*metadata: object) -> list[str]:
     """The columns of the first schema that has any."""
     for entry in metadata:
-        schema = entry.schema if isinstance(entry, dg.TableSchemaMetadataValue) else entry
-        if isinstance(schema, dg.TableSchema) and schema.columns:
-            return [column.name for column in schema.columns]
+        if columns := schema_columns({COLUMN_SCHEMA: entry}):
+            return [column.name for column in columns]
     return []
 
 
@@ -198,14 +197,9 @@ def _is_no_table(value: ast.expr | None) -> bool:
 
 def _nodes_of(assets: dg.AssetsDefinition) -> list[ast.AST]:
     """The code of an asset's function; empty if it cannot be read."""
-    if not isinstance(assets.node_def, dg.OpDefinition):
-        return []
-    try:
-        source = textwrap.dedent(inspect.getsource(function_of(assets.node_def)))
-        (function,) = ast.parse(source).body
-    except (OSError, SyntaxError, TypeError, ValueError):
-        return []
-    if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+    op = assets.node_def
+    function = syntax_of(function_of(op)) if isinstance(op, dg.OpDefinition) else None
+    if function is None:
         return []
     # Without the decorators, which hold names of other things.
     return [node for statement in function.body for node in ast.walk(statement)]
