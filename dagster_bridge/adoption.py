@@ -100,11 +100,7 @@ def _managed_content(manager: dg.IOManager, context: dg.InputContext) -> Measure
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
-    """Bring the data that selected assets have now into lineage.
-
-    Args:
-        values: the fields of a `Wish`.
-        say: shows what is being done.
+    """Bring the data that selected assets have now into lineage. `values` are the fields of a `Wish`.
 
     Raises:
         ComityError: there is no such project or asset, or the node gives no answer.
@@ -260,7 +256,7 @@ def _partition_content(
     place: DataPlace | None,
     partition: str,
 ) -> MeasuredVersion | InLake:
-    """The content of one partition: in its declared place, or as its IO manager keeps it if it has a value."""
+    """The content in the declared place, or else as the IO manager keeps it. `UNBOUND` if there is no value."""
     if place is not None:
         return declared_content(place, partition)[0]
     if assets.is_materializable:
@@ -278,10 +274,10 @@ def _versions(
     *,
     is_made_here: bool,
 ) -> Iterator[_Version | NotAdopted]:
-    """Yield the version of each partition that has data.
+    """Yield the version of each partition that has data, then one entry for all that have none.
 
-    Args:
-        is_made_here: if the project makes the asset, an IO manager that finds nothing means that there is nothing.
+    An error while reading means that there are no data if the project makes the asset. An external asset then gets
+    a version without a digest.
     """
     missing, why = 0, ""
     for partition in partitions:
@@ -348,8 +344,8 @@ class _NotAdoptableError(Exception):
 def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, MeasuredVersion]:
     """The permit of a version, and its content with the columns as its record names them.
 
-    Raises:
-        _NotAdoptableError: the permit does not allow the version as it is.
+    Raises `_NotAdoptableError` if the version is not permitted, is sealed, exceeds its permit, or lacks a digest that
+    the node needs. The caller checks the rows of a lake table later.
     """
     answer, output = course.answer, course.listed(version.asset, version.partition)
     if answer.outcome == "ungoverned":

@@ -76,7 +76,7 @@ def name_of(graph: AssetGraph, key: dg.AssetKey) -> str:
 def names_concerned(
     graph: AssetGraph, outputs: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """The assets that some work makes, and all that they come from, however far up. No work is too large for that.
+    """The assets that some work makes, and all that they come from, however far up. No limit on size applies.
 
     Raises:
         ConfigError: a partner's asset has no name.
@@ -107,7 +107,6 @@ def outputs_made(
 
     Args:
         where: the unit of work, as error messages name it.
-        stores: whether the store of each asset can put back the version before a wrong one.
         unseen: the assets whose declared columns Comity cannot check.
 
     Raises:
@@ -154,11 +153,7 @@ def inputs_read(
     read: Iterable[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputForm, ...]:
-    """The slots that a unit of work reads.
-
-    Args:
-        where: the unit of work, as error messages name it.
-        read: the assets that the unit reads.
+    """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
 
     Raises:
         ConfigError: the unit reads more slots than one intent can hold.

@@ -201,11 +201,7 @@ def fail(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None
 
 
 def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
-    """Make the launcher that another one wraps.
-
-    Raises:
-        Exception: Dagster's own, naming what is wrong with module, class or configuration.
-    """
+    """Make the launcher that another one wraps. Dagster's own error names a wrong module, class or setting."""
     # Every JSON is YAML, which Dagster keeps configuration in.
     data = ConfigurableClassData(module, class_name, json.dumps(dict(config)))
     return data.rehydrate(as_type=cast("type[RunLauncher[Any]]", RunLauncher))

@@ -278,7 +278,6 @@ def function_of(op: dg.OpDefinition) -> Callable[..., Any]:
 
 
 def gate_of(op: dg.OpDefinition) -> ComputeGate | None:
-    """The gate that stands before an op, or None."""
     return cast("ComputeGate | None", getattr(function_of(op), _GATE_MARK, None))
 
 

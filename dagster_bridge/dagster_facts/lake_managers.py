@@ -105,5 +105,4 @@ def _plain(value: Any) -> Any:
 
 
 def _entries(settings: Any) -> dict[str, Any]:
-    """Some settings by their names; none if they are missing."""
     return dict(_plain(settings) or ())

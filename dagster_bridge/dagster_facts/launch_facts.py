@@ -65,10 +65,7 @@ class PlannedStep:
         return LaunchedStep(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
 
     def foreseen(self, purpose: str) -> LaunchedStep:
-        """The unit as a dry run can judge it before its inputs exist.
-
-        Inputs that the run itself makes are replaced by what they are made of.
-        """
+        """The unit as a dry run can judge it before its inputs exist: with `outside` as its inputs."""
         return LaunchedStep(self.name, list(self.outputs), list(self.outside), self.together, purpose)
 
 
@@ -109,11 +106,7 @@ def launch_facts(
     unseen: Collection[str],
     pooled: Collection[str] = (),
 ) -> LaunchFacts | None:
-    """The facts of a run that makes assets; None for any other.
-
-    Args:
-        stores: whether the store of each asset can put back the version before a wrong one, as the gate of the code
-            location says.
+    """The facts of a run that makes assets; None for any other. `GateFacts` explains the last three parameters.
 
     Raises:
         ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
@@ -179,11 +172,7 @@ def partitions_among(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.Parti
 def _partitions(
     run: dg.DagsterRun, instance: dg.DagsterInstance, definition: dg.PartitionsDefinition[Any] | None
 ) -> tuple[str, ...]:
-    """The partitions that a run is for, by its tags, as its steps read them.
-
-    Raises:
-        ConfigError: there is no such partition.
-    """
+    """The partitions in a run's tags, as its steps read them. Raises `ConfigError` for an unknown partition."""
     partition = run.tags.get(PARTITION_NAME_TAG)
     if partition is not None:
         with partition_loading_context(dynamic_partitions_store=instance):
@@ -199,7 +188,7 @@ def _partitions(
 
 
 def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
-    """The units with what is made inside of the run, each after those that it reads from."""
+    """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
     maker: dict[Slot, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
     done: dict[str, PlannedStep] = {}
     waiting = list(units)

@@ -149,11 +149,7 @@ def importing() -> Generator[None]:
 
 
 def check_dagster() -> None:
-    """Check that this Dagster is one that the bridge was made for.
-
-    Raises:
-        ConfigError: the version is not supported, or has changed names that the bridge needs.
-    """
+    """Raise `ConfigError` if this Dagster is not supported, or has changed names that the bridge needs."""
     _require_supported()
     checked = {**_NAMES, **(_DBT_NAMES if "dagster_dbt" in sys.modules else {})}
     gone = [

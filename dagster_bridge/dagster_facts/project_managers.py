@@ -38,7 +38,7 @@ from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwrita
 from comity.steps.tables.open_file import AnyPath
 
 _QUERY_METHODS: Final = ("execute", "cursor", "query")
-"""How connections of databases are asked: DuckDB and SQLAlchemy, DB-API, BigQuery."""
+"""In this order: DuckDB and SQLAlchemy, DB-API, BigQuery."""
 _CATALOGUES: Final = (
     "information_schema.columns WHERE lower(table_schema) = lower('{schema}') AND lower(table_name) = lower('{table}')",
     "`{database}.{schema}`.INFORMATION_SCHEMA.COLUMNS WHERE lower(table_name) = lower('{table}')",
@@ -167,9 +167,6 @@ def table_kept(
 ) -> KeptTable | None:
     """The table that an IO manager is about to write to; None if there is no table that stays.
 
-    Args:
-        withheld: the columns that get no values.
-
     Raises:
         UnwritableError: nobody can tell whether there is a table, or which columns it has; or the rows of a partition
             could not be found again.
@@ -203,13 +200,15 @@ def table_kept(
 def storing_context(
     context: StepExecutionContext, output_name: str, metadata: Mapping[str, Any] | None
 ) -> Any:
-    """The context in which an IO manager stores an output."""
     untyped: Any = context
     return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
 def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
-    """The table that an IO manager of the project loads, whatever its store is."""
+    """The table that an IO manager loads; None if it only writes, or loads a value without columns.
+
+    If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
+    """
     partition = partitions_in(storing)[0]
     try:
         table: Any = manager.load_input(to_load(storing, value, partition))
@@ -412,7 +411,6 @@ class PickledValues:
         self.manager: Any = values_in(Path(instance.storage_directory()))
 
     def write(self, context: dg.OutputContext, value: object) -> None:
-        """Keep a value."""
         self.manager.handle_output(context, value)
 
     def read(self, context: dg.InputContext) -> Mapping[str, object]:

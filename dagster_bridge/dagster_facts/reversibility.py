@@ -3,8 +3,6 @@
 This is read from the definitions, once, so a step and the launcher of its run state the same. Resources that a run
 configures differently are not seen. If nothing is known about an asset, its versions can neither be taken back nor be
 made where nobody reads them.
-
-Names of assets that IO managers publish are compared with the definitions, too.
 """
 
 from __future__ import annotations

@@ -59,9 +59,6 @@ class StepFacts:
 def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection[str]) -> StepFacts:
     """Read the facts of a step's unit of work.
 
-    Args:
-        stores: whether the store of each asset can put back the version before a wrong one.
-
     Raises:
         ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
     """
@@ -142,7 +139,7 @@ def configuration_of(run: dg.DagsterRun) -> str:
 
     It covers the configuration of the whole run. Replacing runs and re-executions get the same configuration.
     """
-    # Of a type that Dagster's own function does not say that it takes.
+    # The annotation of `serialize_value` lacks this type.
     config: Any = run.run_config
     return sha256(dg.serialize_value(config).encode()).hex() if config else ""
 

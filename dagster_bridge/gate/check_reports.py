@@ -64,20 +64,12 @@ class CheckReports:
                 self._report(context, replace(form, partition=partition, actuation=version))
 
     def require_none_bars(self, asset: str) -> None:
-        """Check that no blocking check failed for a version that is about to be promoted.
-
-        Raises:
-            UnwritableError: one has.
-        """
+        """Raise `UnwritableError` if a blocking check has failed for the version that is about to be promoted."""
         if (check := self._failed_blocking.get(asset)) is not None:
             raise unwritable("check_failed", f"its check {check} has failed, and blocks", check=check)
 
     def promoted(self, asset: str, partition: str, version: str) -> None:
-        """Report the results that waited for a version, which is now promoted.
-
-        Raises:
-            NodeUnavailable: a failure could not be recorded.
-        """
+        """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
         self.written[asset, partition] = version
         for form in self._waiting:
             if form.asset == asset:

@@ -68,7 +68,7 @@ class EngineTables:
         return {key: making for key, making in makings.items() if making}
 
     def require_no_trial(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
-        """Raises: WriteRefused: a trial would write the tables of these outputs."""
+        """Raise `WriteRefused` if this is a trial and `keys` has any output: it would write production's table."""
         if not self.is_trial:
             return
         key = next(iter(keys), None)
@@ -257,10 +257,9 @@ def place_digest(dataset: DatasetForm | None) -> str:
 
 
 def require_together(permitted: Sequence[PermittedOutput]) -> None:
-    """Check that one query can be restricted for several partitions: by the same obligations, each about single rows.
+    """Raise `UnwritableError` unless one query can be restricted for all of these partitions.
 
-    Raises:
-        UnwritableError: it cannot.
+    They need the same obligations, each about single rows.
     """
     is_same = all(
         (output.obligations, output.values) == (permitted[0].obligations, permitted[0].values)

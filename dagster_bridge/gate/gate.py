@@ -186,11 +186,7 @@ class Gate:
         return WatchedResults(context, step, self.names)
 
     def reported(self, context: StepExecutionContext, event: object) -> object:
-        """The part of an event that Dagster may see. A step's function reported the event through its context.
-
-        Raises:
-            GovernanceFailure: Dagster may see none of it.
-        """
+        """Inspect an event that a function reports through its context, as `WatchedResults.look` does a result."""
         return WatchedResults(context, self.step(context), self.names).look(event)
 
     def looked_at(self, context: StepExecutionContext, output: dg.Output[Any]) -> dg.Output[Any]:
@@ -289,11 +285,7 @@ class Gate:
         return EngineTables(self.options.data, is_local or TRIAL in context.job_def.resource_defs)
 
     def client(self) -> NodeClient:
-        """The client of the node that this gate asks.
-
-        Raises:
-            ConfigError: no node is named, or its token cannot be read.
-        """
+        """The client of the gate's node. Raises `ConfigError` if no node is named, or its token cannot be read."""
         if self._client is None:
             options = self.options
             if options.socket is not None:

@@ -230,11 +230,7 @@ class GovernedStep(Course):
             )
 
     def data_place(self, context: StepExecutionContext, key: dg.AssetKey) -> DataPlace | None:
-        """The place that is declared for an asset's data, or None.
-
-        Raises:
-            StepRefused: the declaration cannot be understood.
-        """
+        """The declared place of an asset's data, or None. An invalid declaration raises `StepRefused`."""
         try:
             return place_of("/".join(key.path), metadata_in(context, key), self.tables.data)
         except ConfigError as exc:
@@ -461,11 +457,7 @@ class GovernedStep(Course):
         return {key for key, making in makings.items() if making != "unknown"}
 
     def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
-        """Check that an output in an engine may be written to its table.
-
-        Raises:
-            WriteRefused: the output has to be kept apart, and its table is production's.
-        """
+        """Raise `WriteRefused` if an output in an engine has to be kept apart, and its table is production's."""
         self.require_in_place(name_in(context, key), "its engine")
         if self.answer.apart:
             self.note_place(context, key, self.tables.place(context, key), "its engine")

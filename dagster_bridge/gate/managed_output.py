@@ -45,8 +45,7 @@ class ModelOutput(KeptOutput):
 class ManagedOutput(SavedOutput):
     """An output for an IO manager of the project. Without one, its function has stored the data.
 
-    Attributes:
-        storing: the context in which Dagster has stored it. Set it before `check`.
+    Before `check`, set `storing` to the context in which Dagster has stored the output.
     """
 
     storing: dg.OutputContext

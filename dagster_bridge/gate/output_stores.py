@@ -95,10 +95,9 @@ def writer_of(context: StepExecutionContext, output_name: str) -> str:
 
 
 def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer) -> None:
-    """Check that an op of a step with sealed data stores no value for another op of its graph in clear.
+    """Raise `WriteRefused` if a step has sealed data, and would store a value for another op in clear.
 
-    Raises:
-        WriteRefused: an IO manager of the project would get such a value.
+    Only Comity's IO managers and Dagster's IO manager for memory may get such a value.
     """
     if not answer.sealed and not answer.sealed_inputs:
         return
@@ -138,10 +137,9 @@ def kept_by(
 
 
 def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> DataPlace | None:
-    """The place that is declared for an asset's data, or None.
+    """The declared place of an asset's data: by its metadata, or else by the first pattern that matches.
 
-    Raises:
-        ConfigError: the metadata name neither a path nor a function.
+    Raises `ConfigError` if the metadata name neither a table, nor a path, nor a function.
     """
     place = metadata.get(DATA)
     if place is None:

@@ -25,10 +25,9 @@ from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 def require_tables(
     context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepAnswer
 ) -> None:
-    """Refuse a step before its work if Comity will not see the rows of an asset that names a column of subjects.
+    """Raise `WriteRefused` if an asset names a column of subjects, and is a dbt model or has no value.
 
-    Raises:
-        WriteRefused: dbt builds such an asset, or its function returns no value.
+    Comity would not see its rows.
     """
     for output_name, key in outputs:
         if DBT_ID in metadata_in(context, key) or manager_of(context, output_name) is None:
@@ -36,11 +35,7 @@ def require_tables(
 
 
 def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer: StepAnswer) -> None:
-    """Check that an output whose rows Comity does not see needs no index.
-
-    Raises:
-        WriteRefused: it names a column of subjects.
-    """
+    """Raise `WriteRefused` if an output whose rows Comity does not see names a column of subjects."""
     if subject_column(metadata_in(context, key)):
         text = (
             f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"

@@ -62,8 +62,7 @@ def for_trial(
 def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool = True) -> dg.Definitions:
     """The definitions with stand-ins for partners' assets; the same definitions if they have none.
 
-    Args:
-        apart: whether results are kept in another place. Otherwise made-up rows could replace real data.
+    Samples are read only if results are kept `apart`. Otherwise made-up rows could replace real data.
     """
     assets = _with_stand_ins(definitions)
     if assets is None:
@@ -134,8 +133,7 @@ def _outside_metadata(outside: str, key: dg.AssetKey) -> dict[str, Any]:
 class Samples(dg.IOManager):
     """Reads the sample of a partner's asset from `<folder>/<member>/<path>.csv` or `.parquet`.
 
-    Args:
-        lacking: what has to be done before any sample is read; empty if samples can be read.
+    If `lacking` names something that the user must do first, every read fails with that advice.
     """
 
     def __init__(self, folder: Path, lacking: str = "") -> None:

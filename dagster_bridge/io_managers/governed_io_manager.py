@@ -413,10 +413,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         return Reader(gate=None, step=None, home=self._home())
 
     def _step(self, context: StepExecutionContext, name: str) -> GovernedStep | None:
-        """The step with its permit. Returns None if the asset may be written ungoverned.
+        """The gate's step, as `Gate.step`. Without a gate, an asset that may be governed raises `WriteRefused`.
 
-        Raises:
-            GovernanceFailure: the step may not go on.
+        Returns None if the asset may be used ungoverned, as in a project's tests.
         """
         gate = gate_of(context.op_def)
         if isinstance(gate, Gate):
@@ -443,7 +442,6 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
 
 def _step_of_op(context: StepExecutionContext) -> GovernedStep | None:
-    """The governed step that an op is a part of."""
     gate = gate_of(context.op_def)
     return gate.step(context) if isinstance(gate, Gate) else None
 
@@ -456,7 +454,6 @@ def _input(store: Store, context: dg.InputContext) -> InputAsset[Any]:
 
 
 def _mapping(value: object) -> Mapping[object, object]:
-    """A value that maps something; otherwise an empty mapping."""
     return cast("Mapping[object, object]", value) if isinstance(value, Mapping) else {}
 
 

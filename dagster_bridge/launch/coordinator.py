@@ -279,7 +279,11 @@ def _standings(launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]) -> 
 
 
 def _is_to_be_launched(run: dg.DagsterRun, standing: RunStanding, since: int, now: float) -> bool:
-    """Whether a held run leaves the queue: it is decided, more can be asked for now, or its standing is unknown."""
+    """Whether a held run leaves the queue.
+
+    A decided run leaves at once, and a `ready` run `ASK_AGAIN_S_MIN` after it last asked. A run that is unknown, or
+    waits with a step that has no intent, leaves when `_is_due`.
+    """
     match standing.standing:
         case "decided":
             return True
@@ -293,7 +297,7 @@ def _is_to_be_launched(run: dg.DagsterRun, standing: RunStanding, since: int, no
 
 
 def _is_due(run: dg.DagsterRun, since: int, now: float) -> bool:
-    """Whether a run with unknown standing is launched again. The pauses grow with the time that the run waits."""
+    """Whether the pause since a run last asked is over: half of its time on hold, within the two limits."""
     pause = min(max(ASK_AGAIN_S_MIN, (now - since) / 2), ASK_AGAIN_S_MAX)
     return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= pause
 

@@ -1,7 +1,6 @@
 """Turn a node's answer into a decision about a run: proceed, narrow, hold or refuse.
 
-This module uses nothing of Dagster's instance. From facts and an answer it makes one of these four words, and the
-explanation for people.
+This module uses nothing of Dagster's instance.
 """
 
 from __future__ import annotations
@@ -141,10 +140,7 @@ def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
 
 
 def _foreseen_slots(unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
-    """The outputs of a later unit that are worth beginning: all or none.
-
-    They are worth it if the unit's inputs can be made, and the unit is not refused already.
-    """
+    """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
     is_refused = answer is not None and answer.outcome == "refuse"
     return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
 

@@ -468,7 +468,6 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
 
 def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
-    """Name the runs that replace a narrowed run."""
     clauses = [f"run {runs_named(permitted)} materializes the permitted assets"] if permitted else []
     clauses += [f"run {runs_named(waiting)} has the assets that still wait"] if waiting else []
     text = "; ".join(clauses)
@@ -478,7 +477,6 @@ def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
 def _form_of(
     instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
 ) -> LaunchForm:
-    """Make the launch request to the node for a run."""
     credential, ticket = authority(gate.credential, ticket_in(run.tags))
     purposes = Purposes(gate.purpose, gate.purposes)
     return LaunchForm(

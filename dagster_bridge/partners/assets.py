@@ -140,9 +140,7 @@ def newest_of_partners(
 ) -> list[PartnerAsset]:
     """The newest version of each partition of partners' assets, as the node knows them now.
 
-    Args:
-        exchange: the locations shared with partners. If they are given, only assets that are published there are
-            listed.
+    With `exchange`, only the assets that are published there are listed.
 
     Raises:
         FileError: a location cannot be listed.
@@ -156,11 +154,7 @@ def newest_of_partners(
 def client_and_place(
     home: Path | str | None, client: NodeClient | None
 ) -> tuple[NodeClient, NodePlace | None]:
-    """The client that is asked, and the place of its node if that is known.
-
-    Raises:
-        ConfigError: no node is named.
-    """
+    """The client to ask, and its node's place if that is known. Raises `ConfigError` if no node is named."""
     place = node_place(home)
     return client_of(place) if client is None else client, place
 
@@ -189,11 +183,7 @@ def _published(shared: SharedLocations, home: NodePlace | None = None) -> _Publi
 
     Names are not trusted. In a location that only one partner shares, only this partner's assets count.
 
-    Args:
-        home: keeps the listings of stores, and gives them while a store is down.
-
-    Raises:
-        FileError: a store cannot be listed, and no listing is kept.
+    If a store cannot be listed, its last listing in `home` is used. Without that listing, `FileError` is raised.
     """
     copies: dict[tuple[str, str], tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
@@ -259,7 +249,6 @@ def _own_member(home: NodePlace | None) -> str:
 def _spec_if_possible(
     asset: str, rows: list[PartnerAsset], group_name: str, io_manager_key: str
 ) -> dg.AssetSpec | None:
-    """The external asset, or None if Dagster does not accept it."""
     try:
         return _spec(asset, rows, group_name).with_io_manager_key(io_manager_key)
     except Exception as exc:  # noqa: BLE001  # whatever Dagster minds must not stop everybody's definitions

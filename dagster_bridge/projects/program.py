@@ -104,7 +104,6 @@ def governed_project(
     The project's own `io_manager` is replaced, so that results of a preview never reach the place of the real data.
 
     Args:
-        home: the home of the member's node.
         base: folder for the results.
         unbound: `allow` if steps may read and write past an IO manager that binds content (see `govern`).
         outside: the domain for assets that the project reads and does not make.
@@ -131,11 +130,7 @@ def governed_project(
 
 
 def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
-    """The definitions of a project, and the directory with its code. The parameters are as in `loaded`.
-
-    Raises:
-        ProjectError: there are none.
-    """
+    """Import a project's definitions. Parameters, result and errors are as in `loaded`."""
     sys.path[:0] = [folder for folder in search if folder not in sys.path]
     try:
         imported = _imported(file) if file else importlib.import_module(module)
@@ -177,11 +172,7 @@ _LAZY: Final[type] = type(dg.definitions(_nothing))
 
 
 def _definitions_of(module: ModuleType) -> dg.Definitions:
-    """The one Definitions of a module, as Dagster finds it; without one, all that lies in the module.
-
-    Raises:
-        ProjectError: there are several, or nothing.
-    """
+    """The module's only Definitions, or else its assets and jobs. Several or none raise `ProjectError`."""
     values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
     lazy = [(name, value) for name, value in values if isinstance(value, _LAZY)]
     candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
@@ -270,14 +261,9 @@ def _storage_notes(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, s
 def run_once(
     definitions: dg.Definitions, job: str = "", select: str = "*", partition: str = ""
 ) -> dict[str, Any]:
-    """Run a job, or a selection of the assets, in this process, and say what became of each asset.
+    """Run a job, or else the selected assets, in this process, and say what became of each asset.
 
-    Args:
-        job: its name; empty for the assets of `select`.
-        select: as Dagster's UI and commands take it.
-
-    Raises:
-        ProjectError: there is no such job, or nothing is selected.
+    Raises as `_part_to_run`.
     """
     with dg.DagsterInstance.get() as instance:
         part = _part_to_run(definitions, job, select, partition, instance)
@@ -296,11 +282,7 @@ def run_once(
 def _part_to_run(
     definitions: dg.Definitions, job: str, select: str, partition: str, instance: dg.DagsterInstance
 ) -> Part:
-    """The part of a project that is to run.
-
-    Raises:
-        ProjectError: there is no such job, nothing is selected, or it cannot run.
-    """
+    """The job, or else the selected assets. Raises `ProjectError` if they do not exist or cannot run."""
     if not job:
         return part_of(definitions, select, partition, instance)
     known = sorted(defined.name for defined in definitions.resolve_all_job_defs())

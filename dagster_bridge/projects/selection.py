@@ -31,11 +31,7 @@ class ProjectError(ConfigError):
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The part of a project that one run makes.
-
-    Attributes:
-        left_out: each selected asset or check that the run cannot make, with the reason.
-    """
+    """The job of one run. `left_out` has the reason for each selected asset or check that it cannot make."""
 
     job: dg.JobDefinition
     left_out: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -159,11 +155,7 @@ def configuration_lacking(job: dg.JobDefinition) -> str:
 
 
 def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
-    """The assets that a selection names and the project makes.
-
-    Raises:
-        ProjectError: there are none.
-    """
+    """The selected assets that the project makes. Raises `ProjectError` if one of the selections has none."""
     selected: set[dg.AssetKey] = set()
     for text, keys in selections_of(graph, select):
         if not keys & graph.materializable_asset_keys:

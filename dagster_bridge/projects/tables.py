@@ -54,9 +54,7 @@ class MadeTable:
         columns: all of its columns, in their order; empty if they are not known.
         mentioned: texts that may be columns: those that dbt describes, or that the code of its function names.
         published: whether Comity's IO manager copies it for partners.
-        external_effect: whether it declares an outside effect.
         store: the key, the class and the places of its IO manager; empty for the default one.
-        parents: the assets that it is made from.
         traced: whether its SQL or its definition says which columns each of its columns is made from.
         tableless: whether Comity certainly gets no table or query from which it could drop a column.
     """
@@ -74,11 +72,7 @@ class MadeTable:
 
 
 def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[MadeTable]:
-    """The tables that a project makes, by name.
-
-    Args:
-        instance: knows the columns of tables that were made before.
-    """
+    """The tables that a project makes, sorted by name. `instance` knows the columns of earlier versions."""
     graph, tables = definitions.resolve_asset_graph(), dict[str, MadeTable]()
     shared: Mapping[str, Any] = definitions.resources or {}
     for assets in assets_defs_of(definitions):
