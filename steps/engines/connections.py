@@ -82,10 +82,10 @@ class Target:
         engine, last = self.engine, {name[-1].casefold() for name in names}
         meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
         with engine.shielded("the tables of assets cannot be looked at"), engine.transaction(writes=False):
-            found = {
+            whole = {
                 asset: engine.found(name) for asset, name in meant.items() if name[-1].casefold() in last
             }
-        return {asset: name for asset, name in found.items() if name is not None and name in names}
+        return {asset: name for asset, name in whole.items() if name is not None and name in names}
 
     def rows(self, belongs: PartitionFilter, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
@@ -104,13 +104,11 @@ class Target:
             UnwritableError: the rows lack the column.
         """
         engine, types, tests = self.engine, self.engine.columns(rows), list[str]()
-        for given, key in belongs.items():
-            (name,) = as_permitted([given], list(types), engine.folded)
+        for declared, key in belongs.items():
+            (name,) = as_permitted([declared], list(types), engine.folded)
             if name not in types:
-                said = (
-                    f"the column {given!r} tells partitions apart, and the table lacks it, or it is withheld"
-                )
-                raise unwritable("partitions_not_mapped", said)
+                problem = f"the column {declared!r} tells partitions apart, and the table lacks it, or it is withheld"
+                raise unwritable("partitions_not_mapped", problem)
             column, kind = engine.quote(name), engine.kind(types[name])
             wanted = _period(key) if isinstance(key, str) and kind in ("time", "zoned") else key
             if isinstance(wanted, str):
@@ -119,9 +117,9 @@ class Target:
                 continue
             to: Kind = "zoned" if kind == "zoned" else "time"
             times = [
-                each.astimezone(UTC) if kind == "zoned" else each.replace(tzinfo=None) for each in wanted
+                edge.astimezone(UTC) if kind == "zoned" else edge.replace(tzinfo=None) for edge in wanted
             ]
-            start, end = (engine.cast(f"'{each.isoformat(' ')}'", to) for each in times)
+            start, end = (engine.cast(f"'{edge.isoformat(' ')}'", to) for edge in times)
             time = column if kind in ("time", "zoned") else engine.cast(column, to)
             tests.append(f"{time} >= {start} and {time} < {end}")
         return " and ".join(tests)
@@ -150,20 +148,20 @@ def opened(table: Table, asset: str) -> Generator[Target]:
 
 
 @contextmanager
-def connected(given: object, what: str) -> Generator[Engine]:
+def connected(connection: object, what: str) -> Generator[Engine]:
     """The engine behind a connection, a resource or a function. Raises as `opened`."""
-    stack, engine, said = ExitStack(), None, ""
+    stack, engine, reasons = ExitStack(), None, ""
     try:
         try:
-            engine = _engine(given, what, stack)
+            engine = _engine(connection, what, stack)
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            said = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
+            reasons = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
         if engine is None:
-            kind = EngineFailedError if _MISCONFIGURED.search(said) else EngineUnavailableError
+            kind = EngineFailedError if _MISCONFIGURED.search(reasons) else EngineUnavailableError
             raise kind(
-                f"the connection of {what} cannot be opened ({said}). The error's text may quote a password, so it"
+                f"the connection of {what} cannot be opened ({reasons}). The error's text may quote a password, so it"
                 " is not shown: open the connection by yourself to read it"
             )
         yield engine
@@ -176,28 +174,28 @@ def connected(given: object, what: str) -> Generator[Engine]:
             stack.close()
 
 
-def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
-    if isinstance(given, str):
+def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
+    if isinstance(source, str):
         raise ConfigError(
-            f"{what} names the resource {given!r}, and only Dagster has resources: give a connection"
+            f"{what} names the resource {source!r}, and only Dagster has resources: give a connection"
         )
     for _ in range(_STEPS_MAX):
-        if hasattr(given, "raw_connection"):
-            given = stack.enter_context(closing(given.raw_connection())).driver_connection
-        elif hasattr(given, "driver_connection"):
-            given = given.driver_connection
-        elif adapter := next((each for each in all_engines() if each.takes(given)), None):
-            return adapter(given)
-        elif lead := next((name for name in _LEADS if hasattr(given, name)), None):
-            given = getattr(given, lead)
-        elif isinstance(given, AbstractContextManager):
-            given = stack.enter_context(cast("AbstractContextManager[object]", given))
-        elif callable(given):
-            given = given()
+        if hasattr(source, "raw_connection"):
+            source = stack.enter_context(closing(source.raw_connection())).driver_connection
+        elif hasattr(source, "driver_connection"):
+            source = source.driver_connection
+        elif adapter := next((engine for engine in all_engines() if engine.takes(source)), None):
+            return adapter(source)
+        elif lead := next((name for name in _LEADS if hasattr(source, name)), None):
+            source = getattr(source, lead)
+        elif isinstance(source, AbstractContextManager):
+            source = stack.enter_context(cast("AbstractContextManager[object]", source))
+        elif callable(source):
+            source = source()
         else:
             break
     raise ConfigError(
-        f"the connection of {what} is {with_article(type(given).__name__)}, which Comity cannot use: give a"
+        f"the connection of {what} is {with_article(type(source).__name__)}, which Comity cannot use: give a"
         " function that opens a connection, or name the resource's method, as in 'warehouse.open'"
     )
 
@@ -205,6 +203,6 @@ def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
 @cache
 def all_engines() -> list[type[Engine]]:
     """The adapters. The one that takes any connection comes last."""
-    names = (f"{adapters.__name__}.{each.name}" for each in pkgutil.iter_modules(adapters.__path__))
-    found: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]
-    return sorted(found, key=lambda engine: not engine.drivers)
+    names = (f"{adapters.__name__}.{module.name}" for module in pkgutil.iter_modules(adapters.__path__))
+    engines: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]
+    return sorted(engines, key=lambda engine: not engine.drivers)

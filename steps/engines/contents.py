@@ -47,8 +47,8 @@ class EngineRows(Result):
     def filled(self, names: Sequence[str]) -> list[str]:
         """Those of some columns that have a value."""
         counts = [f"count({self.engine.quote(name)})" for name in names]
-        found = self.engine.numbers(self.source, counts) if names else []
-        return [name for name, count in zip(names, found, strict=True) if count]
+        numbers = self.engine.numbers(self.source, counts) if names else []
+        return [name for name, count in zip(names, numbers, strict=True) if count]
 
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
         yield from self.filled([name for name in names if self.engine.kind(self.types[name]) == "nested"])
@@ -61,11 +61,11 @@ class EngineRows(Result):
 
     def require_without(self, names: Sequence[str]) -> None:
         for name in self.filled(sorted(names)):
-            said = f"{self.what} has values in the column {name!r}, which the permit withholds"
-            raise unwritable("staged_column_not_permitted", said, column=name)
+            why = f"{self.what} has values in the column {name!r}, which the permit withholds"
+            raise unwritable("staged_column_not_permitted", why, column=name)
         for name in sorted(self.engine.without_labels(self.source).keys() & names) if names else ():
-            said = f"the permit withholds the column {name!r}, and its type in the table lists values"
-            raise unwritable("staged_column_not_permitted", f"{said}: change the type to text", column=name)
+            why = f"the permit withholds the column {name!r}, and its type in the table lists values"
+            raise unwritable("staged_column_not_permitted", f"{why}: change the type to text", column=name)
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         engine, kind = self.engine, self.types[change.column]
@@ -105,7 +105,7 @@ def children_of(engine: Engine, name: Name) -> dict[str, str]:
     A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
     """
     begins = name[-1] + NESTED
-    paths = sorted(each.removeprefix(begins) for each in engine.beside(name) if each.startswith(begins))
+    paths = sorted(table.removeprefix(begins) for table in engine.beside(name) if table.startswith(begins))
     tables = {path: engine.named((*name[:-1], begins + path)) for path in paths}
     roots = tuple(
         path + NESTED for path in paths if _PARENT not in map(str.lower, engine.columns(tables[path]))
@@ -131,9 +131,9 @@ def measured(
     if not (hashes and engine.can_restrict):
         return replace(UNBOUND, media_type=media_type, rows=engine.count(rows), columns=tuple(types))
     tables = {"": (rows, types)} | {
-        path: (each, engine.columns(each)) for path, each in (children or {}).items()
+        path: (child, engine.columns(child)) for path, child in (children or {}).items()
     }
-    groups = {path: sorted(engine.group_hashes(*each)) for path, each in tables.items()}
+    groups = {path: sorted(engine.group_hashes(*table)) for path, table in tables.items()}
     described = [
         [path, list(map(list, tables[path][1].items())), list(map(list, groups[path]))] for path in tables
     ]
@@ -182,5 +182,5 @@ def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) 
 def require_hashable(target: Target, permitted: PermittedOutput) -> None:
     """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
     if not target.table.digest and not permitted.unbound:
-        said = f"{target} has digest=False, and the policy has to allow that: set `unbound = true` in the asset's entry"
-        raise unwritable("output_not_bound", said, asset=permitted.asset)
+        why = f"{target} has digest=False, and the policy has to allow that: set `unbound = true` in the asset's entry"
+        raise unwritable("output_not_bound", why, asset=permitted.asset)

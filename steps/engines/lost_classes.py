@@ -28,28 +28,28 @@ def for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> Permitte
     Raises:
         UnwritableError: a column would lose a class, or keep the real values of a replaced column.
     """
-    earlier = [each.column for each in (permitted.values or PermitValues()).of(permitted.asset).replaced()]
+    earlier = [entry.column for entry in (permitted.values or PermitValues()).of(permitted.asset).replaced()]
     changes = [
-        each
-        for each in changes_in(() if permitted.columns else permitted.obligations)
-        if each.code not in CONDITIONS and not named(earlier, each.column)
+        change
+        for change in changes_in(() if permitted.columns else permitted.obligations)
+        if change.code not in CONDITIONS and not named(earlier, change.column)
     ]
     if not (permitted.classed or changes):
         return permitted
-    found = sources_of(engine, rows[1:-1])
-    if permitted.classed and not found.is_read:
-        said = "Comity cannot parse the query, so it cannot tell which columns are made from a classed column"
+    lineage = sources_of(engine, rows[1:-1])
+    if permitted.classed and not lineage.is_read:
+        why = "Comity cannot parse the query, so it cannot tell which columns are made from a classed column"
         raise unwritable(
-            "columns_undeclared", f"{said}. Simplify the SQL, or list the asset's columns in the policy"
+            "columns_undeclared", f"{why}. Simplify the SQL, or list the asset's columns in the policy"
         )
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
-        permitted = replace(permitted, classed=[replace(each, read=each.made) for each in permitted.classed])
-    permitted = followed(found, permitted, engine, _cure)
-    names = [name for name, _ in found.columns]
+        permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
+    permitted = followed(lineage, permitted, engine, _class_remedy)
+    names = [name for name, _ in lineage.columns]
     real = allowed_names(names, permitted, engine.folded).keys() - replaced_names(names, permitted)
-    for name, sources in (each for each in found.columns if each[0] in real):
-        for change in (each for each in changes if any_case(each.column) in map(any_case, sources)):
+    for name, sources in (column for column in lineage.columns if column[0] in real):
+        for change in (change for change in changes if any_case(change.column) in map(any_case, sources)):
             cure = "Drop that column, name it in the rule, or declare the asset's columns"
             raise unfit(
                 change, f"the column {name!r} is made from it, and would keep the real values. {cure}"
@@ -57,10 +57,10 @@ def for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> Permitte
     return permitted
 
 
-def _cure(given: str) -> str:
+def _class_remedy(data_class: str) -> str:
     return (
         "Declare its sources in the asset's definition (`dagster/column_lineage`, or `sources` of comity.Asset), or"
-        f" give it the class {given} there"
+        f" give it the class {data_class} there"
     )
 
 
@@ -86,26 +86,28 @@ def followed(
         UnwritableError: a column is made from another class, or is a declared one, and its record would lose the class.
     """
     withheld, more = keys_in(permitted.withheld_keys), set[str]()
-    classes = [(each.column_class, keys_in(each.read), keys_in(each.made)) for each in permitted.classed]
+    classes = [(entry.column_class, keys_in(entry.read), keys_in(entry.made)) for entry in permitted.classed]
     allowed = allowed_names([name for name, _ in lineage.columns], permitted, engine.folded)
-    for name, sources in (each for each in lineage.columns if each[0] in allowed):
+    for name, sources in (column for column in lineage.columns if column[0] in allowed):
         lost = [
-            (made <= withheld, given, min(classed))
-            for given, read, made in classes
+            (written <= withheld, given, min(classed))
+            for given, read, written in classes
             if read
-            and made.isdisjoint(
+            and written.isdisjoint(
                 {*_all_keys(name), exempting_key(permitted.asset, column_spelled(name)).hex()}
             )
-            if (classed := [each for each in sources if each == ALL_COLUMNS or _all_keys(each) & read])
+            if (
+                classed := [source for source in sources if source == ALL_COLUMNS or _all_keys(source) & read]
+            )
         ]
         is_withheld, given, source = max(lost, default=(False, "", ""))
         if is_withheld:
             more.add(key_of(name))
         elif lost:
             source = "a column" if source == ALL_COLUMNS else f"the column {source!r}"
-            said = f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
+            why = f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
             raise unwritable(
-                "columns_undeclared", f"{said} the run, so the record would lose the class. {cure(given)}"
+                "columns_undeclared", f"{why} the run, so the record would lose the class. {cure(given)}"
             )
     exempt = [name for name in permitted.exempt if key_of(name) not in more]
     return replace(permitted, withheld_keys="".join(sorted(withheld | more)), exempt=exempt)

@@ -104,7 +104,7 @@ class Engine(ABC):
     @classmethod
     def takes(cls, given: object) -> bool:
         """Whether an object is an open connection to this engine."""
-        packages = {each.__module__.partition(".")[0] for each in type(given).__mro__}
+        packages = {base.__module__.partition(".")[0] for base in type(given).__mro__}
         return not packages.isdisjoint(cls.drivers) and hasattr(given, "cursor")
 
     # Names and texts
@@ -139,7 +139,8 @@ class Engine(ABC):
     def numbers(self, rows: str, expressions: Iterable[str]) -> list[int]:
         """The values of some aggregates over rows. A missing value is 0."""
         return [
-            int(each or 0) for each in self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
+            int(value or 0)
+            for value in self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
         ]
 
     def count(self, rows: str) -> int:
@@ -247,8 +248,8 @@ class Engine(ABC):
         """All rows, as a table of Arrow or pandas: the one that the engine's usual IO manager would load."""
         from comity.steps.tables.arrow import pd
 
-        found = self.run(f"select * from {rows} comity_rows")
-        return pd.DataFrame.from_records(found, columns=list(self.columns(rows)), coerce_float=True)
+        records = self.run(f"select * from {rows} comity_rows")
+        return pd.DataFrame.from_records(records, columns=list(self.columns(rows)), coerce_float=True)
 
     # Tables
 

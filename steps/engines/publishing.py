@@ -53,7 +53,7 @@ def require_publishable(
     """
     engine = target.engine
     with engine.shielded(f"{target} cannot be looked at"), engine.transaction(writes=False):
-        _existing(target, permitted or _WHOLE, parts)
+        _replaceable_table(target, permitted or _WHOLE, parts)
 
 
 def publish(
@@ -81,7 +81,7 @@ def publish(
     failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
     with engine.shielded(failing), engine.transaction(writes=True):
         engine.lock(target.name)
-        name = _existing(target, permit, parts)
+        name = _replaceable_table(target, permit, parts)
         with engine.shielded("the engine does not accept the query"):
             permit = for_query(engine, rows, permit)
             # No row is read yet, so the engine may name a mistake in the statement.
@@ -99,10 +99,10 @@ def publish(
             )
             checked = EngineRows(engine, staged, "restricted", "the result of the query")
             columns = require_within(checked, permit)
-            where = _within_partitions(target, staged, permit, parts)
+            where = _partitions_condition(target, staged, permit, parts)
             subjects = {
-                each: EngineRows(engine, target.rows(belongs, staged), "restricted").subjects(subject)
-                for each, belongs in (parts.items() if subject and permitted else ())
+                partition: EngineRows(engine, target.rows(belongs, staged), "restricted").subjects(subject)
+                for partition, belongs in (parts.items() if subject and permitted else ())
             }
             removed = part.rows_removed(staged)
             if name is None:
@@ -113,19 +113,19 @@ def publish(
                 return PublishResult({})
             dataset = engine.dataset(name or engine.found(target.name) or target.name)
             contents = {
-                each: replace(
+                partition: replace(
                     measured(engine, target.rows(belongs), is_applied=True, hashes=target.table.digest),
                     columns=columns,
-                    subjects=subjects.get(each),
+                    subjects=subjects.get(partition),
                     dataset=dataset,
                 )
-                for each, belongs in parts.items()
+                for partition, belongs in parts.items()
             }
     target.warn(*clear_statistics(target.sql, checked, permit))
     return PublishResult(contents, taken_out(part.withheld, removed, permit))
 
 
-def _existing(
+def _replaceable_table(
     target: Target, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
 ) -> Name | None:
     """The whole name of the table, if it exists. Raises as `require_publishable`."""
@@ -136,8 +136,8 @@ def _existing(
     if not engine.can_restrict and withholds(permitted):
         raise _unsupported(engine, "the permit withholds a part of the table")
     if any(partition and not belongs for partition, belongs in parts.items()):
-        said = f"each partition replaces its own rows of {target}: name their column in `partition_column`"
-        raise unwritable("partitions_not_mapped", said)
+        problem = f"each partition replaces its own rows of {target}: name their column in `partition_column`"
+        raise unwritable("partitions_not_mapped", problem)
     if lacking := engine.lacking(target.name):
         raise unwritable("table_not_replaceable", f"to write {target}, the connection needs {lacking}")
     name = engine.found(target.name)
@@ -147,8 +147,8 @@ def _existing(
 
 
 def _unsupported(engine: Engine, why: str) -> UnwritableError:
-    said = f"{why}, and Comity cannot restrict a query in {engine.dialect}: return a data frame, or use another engine"
-    return unwritable(NOT_ENFORCEABLE, said)
+    text = f"{why}, and Comity cannot restrict a query in {engine.dialect}: return a data frame, or use another engine"
+    return unwritable(NOT_ENFORCEABLE, text)
 
 
 def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
@@ -163,25 +163,25 @@ def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
     lacks = [column for column, source in sources.items() if source not in part.names]
     adds = [column for column in new if column not in sources.values()]
     if lacks or adds:
-        said = " and ".join(
+        problem = " and ".join(
             f"{what} {_listed(some)}" for what, some in (("lacks", lacks), ("adds", adds)) if some
         )
-        raise unwritable("columns_changed", f"the query {said}, compared with {target}. {cure}")
+        raise unwritable("columns_changed", f"the query {problem}, compared with {target}. {cure}")
     labelled = engine.without_labels(target.sql)
     for column, source in sources.items():
         if column in labelled and new.get(source) != old[column]:
-            said = f"the type of the column {column!r} in {target} lists values, and the new rows have another type"
-            raise unwritable("columns_changed", f"{said}. {cure}")
+            problem = f"the type of the column {column!r} in {target} lists values, and the new rows have another type"
+            raise unwritable("columns_changed", f"{problem}. {cure}")
         if source in new and not _fits(engine, new[source], old[column]):
-            said = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
-            raise unwritable("columns_changed", f"{said}. {cure}")
+            problem = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
+            raise unwritable("columns_changed", f"{problem}. {cure}")
     required = engine.required(name) if part.withheld else set[str]()
     if strict := [
         column for column, source in sources.items() if source in part.withheld and column in required
     ]:
         allow = f"ALTER TABLE {target.sql} ALTER COLUMN {engine.quote(strict[0])} DROP NOT NULL"
-        said = f"the permit withholds {_listed(strict)}, and {target} declares that NOT NULL"
-        raise unwritable("columns_changed", f"{said}. Allow missing values first ({allow})")
+        problem = f"the permit withholds {_listed(strict)}, and {target} declares that NOT NULL"
+        raise unwritable("columns_changed", f"{problem}. Allow missing values first ({allow})")
 
 
 def _fits(engine: Engine, new: str, old: str) -> bool:
@@ -206,21 +206,21 @@ def _staged(target: Target, name: Name | None, part: RestrictedQuery, *, is_chec
     return engine.temporary(query) if is_checked or engine.needs_staging(name, query) else f"({query})"
 
 
-def _within_partitions(
+def _partitions_condition(
     target: Target, staged: str, permitted: PermittedOutput, parts: Mapping[str, PartitionFilter]
 ) -> str:
     """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
-    engine, named = target.engine, {any_case(name) for each in parts.values() for name in each}
+    engine, named = target.engine, {any_case(name) for belongs in parts.values() for name in belongs}
     if not named:
         return ""
     names = list(engine.columns(staged))
     kept = set(allowed_names(names, permitted, engine.folded)) - replaced_names(names, permitted)
-    for name in (each for each in names if any_case(each) in named and each not in kept):
-        said = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
-        raise unwritable(NOT_ENFORCEABLE, said)
+    for name in (name for name in names if any_case(name) in named and name not in kept):
+        why = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
+        raise unwritable(NOT_ENFORCEABLE, why)
     if outside := engine.count(target.outside(parts.values(), staged)):
-        said = f"rows of no partition of this run, by {_listed(sorted(named))}: {outside}"
-        raise unwritable("staged_rows_of_another_partition", said, rows=outside)
+        why = f"rows of no partition of this run, by {_listed(sorted(named))}: {outside}"
+        raise unwritable("staged_rows_of_another_partition", why, rows=outside)
     return " or ".join(f"({target.where(belongs, staged)})" for belongs in parts.values())
 
 

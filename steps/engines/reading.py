@@ -23,8 +23,8 @@ def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tupl
     with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):
         if engine.found(target.name) is None:
             raise FileMissingError(f"{target} does not exist")
-        found = content_as(target, belongs, media_type) if media_type else UNBOUND
-        return found, engine.loaded(target.rows(belongs))
+        content = content_as(target, belongs, media_type) if media_type else UNBOUND
+        return content, engine.loaded(target.rows(belongs))
 
 
 def some_rows(target: Target) -> object:

@@ -94,7 +94,7 @@ def narrowed(
     withheld = withheld_columns(engine, types, permitted)
     needed = set(names).difference(withheld).union(*(group.grouping for group in groups))
     changes = changes_for(names, permitted, needed)
-    conditions = [each for each in changes if each.code in CONDITIONS]
+    conditions = [change for change in changes if change.code in CONDITIONS]
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
     is_joined = engine.joins and any(change.code != FIXED for change in changes)
@@ -103,7 +103,7 @@ def narrowed(
     originals = {change: new_name() if is_staged else change.column for change in pseudonyms}
     if not lasts and any((is_read_again, is_staged)):
         # A query may give other rows each time, so it runs once.
-        read = needed.union((each.column for each in changes), person_columns(groups))
+        read = needed.union((change.column for change in changes), person_columns(groups))
         columns = {name: _column(engine, name) for name in names}
         columns |= {name: _without_value(columns[name]) for name in names if name not in read}
         if is_staged:
@@ -114,15 +114,15 @@ def narrowed(
         rows = f"({query})" if is_staged else engine.temporary(query)
     before = engine.count(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).of(permitted.asset)
-    given, rows = rows, _changed(engine, rows, types, changes, values, groups)
+    input_rows, rows = rows, _changed(engine, rows, types, changes, values, groups)
     if is_staged:
-        given = rows = engine.temporary(f"select * from {rows} comity_rows")
+        input_rows = rows = engine.temporary(f"select * from {rows} comity_rows")
     if pseudonyms:
-        _require_real_values(engine, given, replaces, originals, values)
+        _require_real_values(engine, input_rows, replaces, originals, values)
     if groups:
-        rows = engine.temporary(f"select * from {rows} comity_rows") if rows != given else rows
+        rows = engine.temporary(f"select * from {rows} comity_rows") if rows != input_rows else rows
         rows = without_small_groups(engine, rows, engine.columns(rows), groups, lasts=lasts)
-    replaced = {each.column for each in changes if each.code not in CONDITIONS and each.how}
+    replaced = {change.column for change in changes if change.code not in CONDITIONS and change.how}
     casts = {
         name: kind
         for name, kind in labelled.items()
@@ -209,20 +209,20 @@ def _changed(
     if not changes and not persons:
         return rows
     columns = {name: _column(engine, name) for name in types}
-    for number, change in enumerate(each for each in changes if each.code in CONDITIONS):
+    for number, change in enumerate(change for change in changes if change.code in CONDITIONS):
         if number and not engine.joins:
             # An optimizer may test two conditions in any order, and a function may refuse a value.
             rows = engine.temporary(f"select * from {rows} comity_rows")
         stays = _computed(engine, rows, types[change.column], change, values)
         rows = f"({_select(engine, columns, rows)} {stays.join} where {stays.expression})"
     new = {
-        each.column: _computed(engine, rows, types[each.column], each, values)
-        for each in changes
-        if each.code not in CONDITIONS
+        change.column: _computed(engine, rows, types[change.column], change, values)
+        for change in changes
+        if change.code not in CONDITIONS
     }
     new |= {counted: _persons(engine, rows, types[name], name) for name, counted in persons.items()}
-    columns |= {name: each.expression for name, each in new.items()}
-    return f"({_select(engine, columns, rows)} {' '.join(each.join for each in new.values())})"
+    columns |= {name: value.expression for name, value in new.items()}
+    return f"({_select(engine, columns, rows)} {' '.join(value.join for value in new.values())})"
 
 
 def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
@@ -283,7 +283,7 @@ def without_small_groups(
     """
     require_columns(types, obligations)
     _require_numbers(engine, rows, types, obligations)
-    groups = [each for each in obligations if each.code != MIN_COUNT]
+    groups = [obliged for obliged in obligations if obliged.code != MIN_COUNT]
     if len(groups) <= 1:
         return within_obligations(engine, rows, types, obligations)
     passes = PASSES if lasts else 1
@@ -318,7 +318,7 @@ def too_few(
 ) -> int:
     """The number of rows in small groups, or with low counts."""
     _require_numbers(engine, rows, types, obligations)
-    stays = " * ".join(_stays(engine, types, each, person_columns(obligations)) for each in obligations)
+    stays = " * ".join(_stays(engine, types, obliged, person_columns(obligations)) for obliged in obligations)
     judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
     return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
 
@@ -327,7 +327,7 @@ def _require_numbers(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
     """Refuse counts that are no numbers. Engines differ in the texts and times that they take for a number."""
-    for name in (each.column for each in obligations if each.code == MIN_COUNT):
+    for name in (obliged.column for obliged in obligations if obliged.code == MIN_COUNT):
         if (kind := engine.kind(types[name])) == "text":
             from comity.steps.permits.restriction import numbers_in
             from comity.steps.tables.arrow import pa

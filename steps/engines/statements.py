@@ -40,7 +40,7 @@ def as_rows(engine: Engine, sql: str) -> str:
         tokens = sqlglot.tokenize(sql, read=engine.parser or None)
     except sqlglot.errors.SqlglotError:
         raise _no_query("a string, a quoted name or a comment in it does not end") from None
-    kinds, depth = [each.token_type.name for each in tokens], 0
+    kinds, depth = [token.token_type.name for token in tokens], 0
     while kinds[-1:] == ["SEMICOLON"]:
         sql = sql[: tokens[len(kinds) - 1].start]
         kinds.pop()
@@ -64,13 +64,13 @@ def tables_read(target: Target, sql: str) -> set[Name]:
         )
     tables = [table for kind, table in parts if kind == "Table" and table.name]
     named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
-    found: set[Name | None] = set()
+    whole_names: set[Name | None] = set()
     with engine.shielded("the tables of the query cannot be looked at"), engine.transaction(writes=False):
-        for name in (each for each in named if len(each) <= PARTS_MAX):
+        for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
-                found.add(engine.found(name))
-    return set(filter(None, found))
+                whole_names.add(engine.found(name))
+    return set(filter(None, whole_names))
 
 
 def _name(engine: Engine, words: list[Any]) -> Name:
@@ -100,7 +100,7 @@ def _parts(engine: Engine, sql: str) -> list[tuple[str, Any]]:
             if is_short and _QUERY_BEGINS.search(sql[: token.start]):
                 sql = f"{sql[: token.start]}select * from{sql[token.end + 1 :]}"
         return [
-            (type(each).__name__, each) for each in sqlglot.parse_one(sql, read=engine.parser or None).walk()
+            (type(part).__name__, part) for part in sqlglot.parse_one(sql, read=engine.parser or None).walk()
         ]
     except (sqlglot.errors.SqlglotError, RecursionError):
         return []

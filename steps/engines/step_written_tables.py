@@ -73,14 +73,12 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
     cure = "Hand Comity a comity.Query or a data frame"
     if changes_values(permitted) or withheld_groups(permitted):
         asked = "; ".join(term.in_words() for term in permitted.obligations)
-        said = (
-            f"the step writes its table by itself, and no look at a table confirms this obligation: {asked}"
-        )
-        raise unwritable(NOT_ENFORCEABLE, f"{said}. {cure}", asset=permitted.asset)
+        why = f"the step writes its table by itself, and no look at a table confirms this obligation: {asked}"
+        raise unwritable(NOT_ENFORCEABLE, f"{why}. {cure}", asset=permitted.asset)
     allowed = permitted.allowed(declared)
     if beyond := ", ".join([repr(name) for name in declared if name not in allowed][:NAMED_MAX]):
-        said = f"the step writes its table by itself and declares {beyond}, which the permit does not allow"
-        raise unwritable(NOT_ENFORCEABLE, f"{said}. {cure}, or leave that out", asset=permitted.asset)
+        why = f"the step writes its table by itself and declares {beyond}, which the permit does not allow"
+        raise unwritable(NOT_ENFORCEABLE, f"{why}. {cure}, or leave that out", asset=permitted.asset)
 
 
 def look_before(
@@ -104,11 +102,11 @@ def look_before(
     with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
             return TableBefore(has_rows=False, written=written, other_rows=0, others_fit=True)
-        _, filled = _within(target, name, permitted, parts, others, only_filled=True)
+        _, filled = _check_tables(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
-        every = (*map(target.rows, parts.values()), *children)
-        has_rows = any(map(engine.has_rows, every))
-        before = TableBefore(has_rows, filled, _load(engine, target.sql, "max"), written)
+        row_sets = (*map(target.rows, parts.values()), *children)
+        has_rows = any(map(engine.has_rows, row_sets))
+        before = TableBefore(has_rows, filled, _load_id(engine, target.sql, "max"), written)
         if not all(written):
             return before
         outside = target.outside(written, target.sql)
@@ -134,8 +132,8 @@ def look_after(
     require_checkable(permitted, ())
     with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
-            said = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
-            raise unwritable(NOT_ENFORCEABLE, f"{said}. Name the table that the step writes")
+            problem = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
+            raise unwritable(NOT_ENFORCEABLE, f"{problem}. Name the table that the step writes")
         children = children_of(engine, name)
 
         def content_of(partition: str) -> MeasuredVersion:
@@ -146,22 +144,22 @@ def look_after(
             )
             return measured(engine, target.rows(belongs), is_applied=False, hashes=hashes, children=nested)
 
-        contents = {each: content_of(each) for each in parts}
-        stored, columns = _within(target, name, permitted, parts, others)
+        contents = {key: content_of(key) for key in parts}
+        stored, columns = _check_tables(target, name, permitted, parts, others)
         _require_new_rows_seen(target, name, permitted, parts, before)
         if (
             limits(permitted)
             and not engine.has_snapshots
-            and contents != {each: content_of(each) for each in parts}
+            and contents != {key: content_of(key) for key in parts}
         ):
-            said = f"{target} has changed while Comity checked it: let only one step write it at a time"
-            raise unwritable(NOT_ENFORCEABLE, said)
-        older = [each for each in columns if before.filled is None or each in before.filled]
-        found: dict[str, MeasuredVersion] = {}
+            problem = f"{target} has changed while Comity checked it: let only one step write it at a time"
+            raise unwritable(NOT_ENFORCEABLE, problem)
+        older = [column for column in columns if before.filled is None or column in before.filled]
+        versions: dict[str, MeasuredVersion] = {}
         for partition, belongs in parts.items():
             rows, is_own, content = target.rows(belongs), bool(belongs) or not partition, contents[partition]
             # Only the ids of dlt's loads show that all old rows are gone.
-            keeps_rows = before.has_rows and (not before.load or _load(engine, rows, "min") <= before.load)
+            keeps_rows = before.has_rows and (not before.load or _load_id(engine, rows, "min") <= before.load)
             content = replace(
                 content,
                 rows=content.rows if is_own else 0,
@@ -170,10 +168,10 @@ def look_after(
                 dataset=engine.dataset(name),
                 subjects=EngineRows(engine, rows, "written").subjects(subject) if subject else None,
             )
-            found[partition] = with_older_rows(content, kept=keeps_rows)
+            versions[partition] = with_older_rows(content, kept=keeps_rows)
     for table in stored:
         target.warn(*clear_statistics(table.source, table, permitted))
-    return found
+    return versions
 
 
 def _require_new_rows_seen(
@@ -208,15 +206,15 @@ def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
     engine = target.engine
     require_hashable(target, permitted)
     if not engine.can_restrict and withholds(permitted):
-        said = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
-        raise unwritable(NOT_ENFORCEABLE, f"{said}. Return a data frame instead", asset=permitted.asset)
+        problem = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
+        raise unwritable(NOT_ENFORCEABLE, f"{problem}. Return a data frame instead", asset=permitted.asset)
     with ExitStack() as stack:
         stack.enter_context(engine.shielded(f"{target} cannot be read", hides=withholds(permitted)))
         stack.enter_context(engine.transaction(writes=False))
         return stack.pop_all()
 
 
-def _load(engine: Engine, rows: str, which: str) -> str:
+def _load_id(engine: Engine, rows: str, which: str) -> str:
     """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
     for name in named(engine.columns(rows), "_dlt_load_id") if engine.can_restrict else ():
         text = f"coalesce({engine.cast(engine.quote(name), 'text')}, '')"
@@ -224,19 +222,19 @@ def _load(engine: Engine, rows: str, which: str) -> str:
     return ""
 
 
-def _tables(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple[str, Name]]:
+def _with_children(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple[str, Name]]:
     """Yield a table and each table whose name makes it a child of it, each with its path."""
     yield "", name
     begins, children = name[-1] + NESTED, children_of(engine, name)
-    alike = sorted(each for each in engine.beside(name) if each.startswith(begins))
-    own = (each for each in map(any_case, others if alike else ()) if each.startswith(any_case(begins)))
-    taken = tuple(each + NESTED for each in own)
+    alike = sorted(table for table in engine.beside(name) if table.startswith(begins))
+    assets = (other for other in map(any_case, others if alike else ()) if other.startswith(any_case(begins)))
+    taken = tuple(other + NESTED for other in assets)
     for table in alike:
         if (path := table.removeprefix(begins)) in children or not any_case(table + NESTED).startswith(taken):
             yield path, (*name[:-1], table)
 
 
-def _within(
+def _check_tables(
     target: Target,
     name: Name,
     permitted: PermittedOutput,
@@ -247,11 +245,11 @@ def _within(
 ) -> tuple[list[_WrittenRows], list[str]]:
     """Check all parts of a table. Returns them, and the columns for the record, or only those that have a value."""
     engine, columns = target.engine, list[str]()
-    children, tables = children_of(engine, name), list(_tables(engine, name, others))
+    children, tables = children_of(engine, name), list(_with_children(engine, name, others))
     if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
         staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
         paths = ("", *children_of(engine, staged)) if staged else ()
-        tables += [each for each in _tables(engine, staged, ()) if each[0] in paths] if staged else ()
+        tables += [pair for pair in _with_children(engine, staged, ()) if pair[0] in paths] if staged else ()
     stored = [_WrittenRows(engine, table, path) for path, table in tables]
     for rows in stored:
         if problem := excess_of(rows, as_met(permitted)):
@@ -271,7 +269,7 @@ def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutp
     """The obligation that some rows of a table break."""
     if not permitted.obligations:
         return None
-    if _unseen(engine, name) == "row-level":
+    if _why_hidden(engine, name) == "row-level":
         problem = f"row-level security may hide rows of {engine.named(name)} from the check"
         raise unwritable(NOT_ENFORCEABLE, f"{problem}: give Comity a connection that sees all rows")
     return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
@@ -291,7 +289,7 @@ class _WrittenRows(EngineRows):
         self.table, self.path = table, path
 
     def filled(self, names: Sequence[str]) -> list[str]:
-        return list(names) if names and _unseen(self.engine, self.table) else super().filled(names)
+        return list(names) if names and _why_hidden(self.engine, self.table) else super().filled(names)
 
     def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         return allowed_paths(self.names, self.path, permitted, self.folded)
@@ -303,25 +301,25 @@ def _column_cure(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> 
     for rows in stored:
         if columns := rows.to_empty(permitted):
             places.append(f"{rows.source} has {', '.join(map(repr, columns[:NAMED_MAX]))}")
-            statements.append(_cure(rows.engine, rows.table, columns))
+            statements.append(_emptying_statement(rows.engine, rows.table, columns))
     cure = f"In all, {'; '.join(places)}. {_KEPT}, remove their values: {'; '.join(statements)}"
     return cure if places else ""
 
 
-def _unseen(engine: Engine, table: Name) -> str:
+def _why_hidden(engine: Engine, table: Name) -> str:
     """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
-    found = re.match(
+    match = re.match(
         r"it is a (view)|it has (row-level)", engine.obstacle(table) if engine.can_restrict else ""
     )
-    return found[1] or found[2] if found else ""
+    return match[1] or match[2] if match else ""
 
 
-def _cure(engine: Engine, table: Name, columns: Collection[str]) -> str:
+def _emptying_statement(engine: Engine, table: Name, columns: Collection[str]) -> str:
     """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
     name = engine.named(table)
-    if kind := _unseen(engine, table):
-        drops = ", ".join(f"drop column {engine.quote(each)}" for each in columns)
+    if kind := _why_hidden(engine, table):
+        drops = ", ".join(f"drop column {engine.quote(column)}" for column in columns)
         return f"drop view {name}" if kind == "view" else f"alter table {name} {drops}"
     if engine.dialect == "spark" or not engine.required(table).isdisjoint(columns):
         return f"truncate table {name}"
-    return f"update {name} set {', '.join(f'{engine.quote(each)} = null' for each in columns)}"
+    return f"update {name} set {', '.join(f'{engine.quote(column)} = null' for column in columns)}"

@@ -47,13 +47,13 @@ class Table:
 
     def __post_init__(self) -> None:
         parts = self.parts(str)
-        if not 0 < len(parts) <= PARTS_MAX or not all(each and "\0" not in each for each in parts):
+        if not 0 < len(parts) <= PARTS_MAX or not all(part and "\0" not in part for part in parts):
             raise ConfigError(
                 f"{self.name!r:.80} is not the name of a table: write it as in SQL, such as 'analytics.export', or give"
                 " its parts, such as ('analytics', 'Q3 final')"
             )
-        given = self.connection
-        if given is None or (isinstance(given, str) and not all(map(str.isidentifier, given.split(".")))):
+        source = self.connection
+        if source is None or (isinstance(source, str) and not all(map(str.isidentifier, source.split(".")))):
             # The text may hold a password.
             raise ConfigError(
                 f"the connection of {self} is neither the key of a resource, nor a connection, nor a function that"
@@ -75,14 +75,14 @@ class Table:
             unquoted: gives the name that the engine means by a word without quotes.
             asset: the name of the asset.
         """
-        own = asset.rpartition("/")[2]
+        last = asset.rpartition("/")[2]
         if not isinstance(self.name, str):
-            given = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
-            return tuple(each.replace(ASSET_NAME, own) if isinstance(each, str) else "" for each in given)
+            parts = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
+            return tuple(part.replace(ASSET_NAME, last) if isinstance(part, str) else "" for part in parts)
         return tuple(
-            unquoted(word.replace(ASSET_NAME, own))
+            unquoted(word.replace(ASSET_NAME, last))
             if word
-            else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(ASSET_NAME, own)
+            else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(ASSET_NAME, last)
             for quoted, ticked, word in (_PART.findall(self.name) if _DOTTED.fullmatch(self.name) else ())
         )
 
@@ -103,6 +103,6 @@ class Query:
     sql: str = field(repr=False)
 
     def __post_init__(self) -> None:
-        given = cast("object", self.sql)
-        if not isinstance(given, str):
-            raise ConfigError(f"a Query takes SQL as a string, and not {with_article(type(given).__name__)}")
+        sql = cast("object", self.sql)
+        if not isinstance(sql, str):
+            raise ConfigError(f"a Query takes SQL as a string, and not {with_article(type(sql).__name__)}")

@@ -57,9 +57,9 @@ def content_digest(value: object) -> MeasuredVersion:
 def _table_content(value: object) -> MeasuredVersion:
     # An index that holds data is kept by some stores. Row numbers are not data.
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
-    found = table_digest(canonical_table(table))
+    hashed = table_digest(canonical_table(table))
     return MeasuredVersion(
-        found.digest, found.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
+        hashed.digest, hashed.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
     )
 
 
@@ -75,7 +75,7 @@ def canonical_table(table: Table) -> Table:
     numbered = pa.Table.from_arrays(columns, names=list(map(str, range(len(columns)))))
     if columns and table.num_rows > 1:
         numbered = numbered.take(
-            pc.sort_indices(numbered, [(each, "ascending") for each in numbered.column_names])
+            pc.sort_indices(numbered, [(number, "ascending") for number in numbered.column_names])
         )
     return numbered.rename_columns(names)
 
@@ -102,7 +102,7 @@ def _canonical_columns(column: Any) -> Iterable[Any]:
         return (column.cast(pa.time64("us"), safe=False),)
     if types.is_duration(kind):
         return (column.cast(pa.duration("us"), safe=False).cast(pa.int64()),)
-    return (pa.array([None if each is None else _cell(each) for each in column.to_pylist()], pa.binary()),)
+    return (pa.array([None if cell is None else _cell(cell) for cell in column.to_pylist()], pa.binary()),)
 
 
 def _numbers(column: Any) -> Iterable[Any]:
@@ -113,11 +113,11 @@ def _numbers(column: Any) -> Iterable[Any]:
         # NaN counts as a missing value, and there is one zero.
         doubles = pc.if_else(pc.is_nan(doubles), None, pc.add(doubles, 0.0))
     elif pa.types.is_decimal(kind) and kind.precision > DIGITS_EXACT:
-        exact = [None if each is None else _exact_text(each) for each in column.to_pylist()]
+        exact = [None if cell is None else _exact_text(cell) for cell in column.to_pylist()]
     elif not pa.types.is_decimal(kind) and kind.bit_width > _SAFE_BITS:
         values = column.fill_null(0).to_numpy()
         if (values > WHOLE_MAX).any() or (values < -WHOLE_MAX).any():
-            exact = [None if each is None else _exact_text(Decimal(each)) for each in column.to_pylist()]
+            exact = [None if cell is None else _exact_text(Decimal(cell)) for cell in column.to_pylist()]
     if exact is None or not any(exact):
         return (doubles,)
     return doubles, pa.array(exact, pa.string())
@@ -162,20 +162,20 @@ class _Hashing:
             raise UnhashableError(f"the value has more than {PARTS_MAX:,} parts")
         plain = _plain(value)
         if plain is not None:
-            self._say(*plain)
+            self._update(*plain)
             return
         if id(value) in self._above:
             raise UnhashableError("the value contains itself")
         self._above.append(id(value))
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
-            self._say("map", b"".join(sorted(map(self._apart, entries.items()))))
+            self._update("map", b"".join(sorted(map(self._apart, entries.items()))))
         elif isinstance(value, AbstractSet):
             members = cast("AbstractSet[object]", value)
-            self._say("set", b"".join(sorted(map(self._apart, members))))
+            self._update("set", b"".join(sorted(map(self._apart, members))))
         elif isinstance(value, (list, tuple)):
             parts = cast("list[object]", value)
-            self._say("list", str(len(parts)).encode())
+            self._update("list", str(len(parts)).encode())
             for part in parts:
                 self.take(part)
         else:
@@ -184,9 +184,9 @@ class _Hashing:
 
     def _object(self, value: object) -> None:
         """Hash what pickling would keep: the class, and the state."""
-        kind, given, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
-        self._say("object", f"{kind.__module__}.{kind.__qualname__}".encode())
-        self.take(given)
+        kind, arguments, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
+        self._update("object", f"{kind.__module__}.{kind.__qualname__}".encode())
+        self.take(arguments)
         for part in state[:1]:
             self.take(part)
         for more in state[1:3]:
@@ -201,7 +201,7 @@ class _Hashing:
         self.size += part.size
         return part.digest.digest()
 
-    def _say(self, kind: str, data: bytes) -> None:
+    def _update(self, kind: str, data: bytes) -> None:
         for part in (f"{kind} {len(data)}:".encode(), data):
             self.digest.update(part)
             self.size += len(part)

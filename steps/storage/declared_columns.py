@@ -51,16 +51,16 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
 
     types = type_names(schema) if schema is not None and declared.types else {}
     for column, wanted in declared.types.items():
-        found = types.get(column)
-        if found is not None and not same_type(found, wanted):
-            message = f"the column {column!r} is of type {found}; declared is {wanted}"
-            raise unwritable("staged_type_differs", message, type=found)
+        actual = types.get(column)
+        if actual is not None and not same_type(actual, wanted):
+            message = f"the column {column!r} is of type {actual}; declared is {wanted}"
+            raise unwritable("staged_type_differs", message, type=actual)
     belongs = declared.belongs.items()
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
-    for some in result.parts_of(columns) if columns else ():
+    for batch in result.parts_of(columns) if columns else ():
         for column, wanted_rows in belongs:
-            outsides[column] += outside_of(some, column, wanted_rows, typed=schema is not None)
+            outsides[column] += outside_of(batch, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
         if outside:
             message = f"rows of another partition, by the column {column!r}: {outside}"

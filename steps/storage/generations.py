@@ -38,18 +38,18 @@ class Generation:
 
 def generation_of(sidecar: bytes) -> Generation | None:
     """The generation that a sidecar names; None if the sidecar is invalid or cannot be read here."""
-    made = made_in(sidecar)
-    if made is None:
+    record = made_in(sidecar)
+    if record is None:
         # An older program or somebody else wrote it. Then the order in which versions arrive has to suffice.
         return None
-    header, body = made
+    header, body = record
     return Generation(header.coalition, header.member, body.asset, body.partition, body.generation)
 
 
 def digest_in(sidecar: bytes) -> str | None:
     """The digest (hex) of the content that a sidecar vouches for; None if the sidecar cannot be read here."""
-    made = made_in(sidecar)
-    return made[1].content.digest.hex() if made is not None else None
+    record = made_in(sidecar)
+    return record[1].content.digest.hex() if record is not None else None
 
 
 def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
@@ -61,9 +61,9 @@ def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     from comity.protocol.writing.envelope import decode_record
 
     try:
-        said = decode_sidecar(sidecar)
-        for record in (decode_record(each) for each in said.records):
-            if record.id == said.actuation:
+        decoded = decode_sidecar(sidecar)
+        for record in (decode_record(data) for data in decoded.records):
+            if record.id == decoded.actuation:
                 body = decode_body(record)
                 return (record.header, body) if isinstance(body, Actuation) else None
     except DecodeError:
@@ -71,9 +71,9 @@ def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     return None
 
 
-def number_after(last: int, made: Generation | None) -> int:
+def number_after(last: int, generation: Generation | None) -> int:
     """The number for a version that a store adds after the last one.
 
     It is the version's generation, or the next number if the generation is not higher than the last number.
     """
-    return max(last + 1, made.number if made is not None else 0)
+    return max(last + 1, generation.number if generation is not None else 0)

@@ -39,18 +39,18 @@ class NotAdmittedError(FileError):
 def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
     """The reasons why bytes are not admitted, with advice if the data of an own asset are not the wanted ones."""
     first, *others = answer.causes or [TermForm("read_refused")]
-    helps = ""
+    remedy = ""
     if answer.put_back:
-        helps = "that version is not kept here any more, or was changed: materialize the asset again"
+        remedy = "that version is not kept here any more, or was changed: materialize the asset again"
     elif first.code == "content_changed":
-        helps = "materialize the asset again, or restore the recorded data"
+        remedy = "materialize the asset again, or restore the recorded data"
         if answer.media_type.startswith(LAKE_TABLE):
-            helps += (
+            remedy += (
                 ". If the table was compacted, run `comity adopt` for the asset. With `comity.step`, append an empty"
                 " table instead. If the reader pins an earlier version, load the newest one"
             )
-    if helps and not partners:
-        first = replace(first, message=f"{first.message or first.code}; {helps}")
+    if remedy and not partners:
+        first = replace(first, message=f"{first.message or first.code}; {remedy}")
     return [first, *others]
 
 
@@ -95,7 +95,7 @@ class StoredAsset:
 
     def expecting(self, partitions: Sequence[str]) -> StoredAsset:
         """The asset, prepared for reading several partitions in this order."""
-        return replace(self, storage=self.storage.expecting([Slot(self.path, each) for each in partitions]))
+        return replace(self, storage=self.storage.expecting([Slot(self.path, key) for key in partitions]))
 
 
 def admitted(
@@ -118,38 +118,38 @@ def admitted(
     own = asset if isinstance(asset, StoredAsset) else None
     if own is not None and is_kept_apart(folder):
         with contextlib.suppress(FileMissingError):
-            found = own.apart(folder).find(partition)
-            if (answer := ask(found)).admitted:
-                return _vouched(found, answer)
+            version = own.apart(folder).find(partition)
+            if (answer := ask(version)).admitted:
+                return _with_record(version, answer)
     try:
-        found = asset.find(partition)
+        version = asset.find(partition)
     except FileMissingError:
-        recorded = _recorded(own, partition, ask) if own else None
+        recorded = _recover_staged(own, partition, ask) if own else None
         if recorded is None:
             raise
         return recorded
-    answer = ask(found)
+    answer = ask(version)
     if not answer.admitted:
         again = asset.find(partition)
-        if (again.digest, again.sidecar) != (found.digest, found.sidecar):
+        if (again.digest, again.sidecar) != (version.digest, version.sidecar):
             # The writer has just put a new version in place.
-            found, answer = again, ask(again)
+            version, answer = again, ask(again)
     if own and answer.put_back and own.storage.put_back(Slot(own.path, partition), answer.put_back):
         # The node's organization has rolled back the version that was found.
-        found = asset.find(partition)
-        answer = ask(found)
+        version = asset.find(partition)
+        answer = ask(version)
     if answer.admitted:
-        return _vouched(found, answer)
-    recorded = _recorded(own, partition, ask) if own else None
+        return _with_record(version, answer)
+    recorded = _recover_staged(own, partition, ask) if own else None
     if recorded is not None:
         return recorded
     causes = why_refused(answer, partners=asset.partners)
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{words_of(asset.name, partition)} is not admitted: {reasons} ({found.where})"
-    raise NotAdmittedError(message, causes, found.digest)
+    message = f"{words_of(asset.name, partition)} is not admitted: {reasons} ({version.where})"
+    raise NotAdmittedError(message, causes, version.digest)
 
 
-def _recorded(
+def _recover_staged(
     asset: StoredAsset, partition: str, ask: Callable[[StoredVersion[C]], ReadAnswer]
 ) -> StoredVersion[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
@@ -159,16 +159,16 @@ def _recorded(
         if not answer.admitted or not answer.sidecar:
             continue
         storage.finish(slot, staged, decoded_sidecar(answer.sidecar))
-        found = asset.find(partition)
-        if found.digest != staged.digest and storage.put_back(slot, staged.digest):
+        current = asset.find(partition)
+        if current.digest != staged.digest and storage.put_back(slot, staged.digest):
             # A later version is in place, but was rolled back before this version was put in place.
-            found = asset.find(partition)
-        if found.digest == staged.digest:
-            return _vouched(found, answer)
+            current = asset.find(partition)
+        if current.digest == staged.digest:
+            return _with_record(current, answer)
     return None
 
 
-def _vouched(version: StoredVersion[C], answer: ReadAnswer) -> StoredVersion[C]:
+def _with_record(version: StoredVersion[C], answer: ReadAnswer) -> StoredVersion[C]:
     return replace(version, rows=answer.rows, actuation=answer.actuation)
 
 

@@ -42,4 +42,4 @@ def sample_of(value: object) -> Table:
     rows = table.num_rows
     if rows <= SAMPLE_ROWS_MAX:
         return table
-    return table.take([rows * each // SAMPLE_ROWS_MAX for each in range(SAMPLE_ROWS_MAX)])
+    return table.take([rows * number // SAMPLE_ROWS_MAX for number in range(SAMPLE_ROWS_MAX)])

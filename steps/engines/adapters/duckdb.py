@@ -109,8 +109,8 @@ class DuckDB(Engine):
             )
         listed = self.run(sql)
         if len({self.folded(name) for name, *_ in listed}) < len(listed):
-            said = "each column needs a name of its own: name the columns of the query"
-            raise unwritable("columns_not_named", said)
+            problem = "each column needs a name of its own: name the columns of the query"
+            raise unwritable("columns_not_named", problem)
         return {name: kind for name, kind, *_ in listed}
 
     def kind(self, name: str) -> Kind:
@@ -136,8 +136,8 @@ class DuckDB(Engine):
 
         value, kind = self._value(rows, column)
         exact = f'{value} collate "C"' if kind == "VARCHAR" else value
-        found = self.connection.sql(f"select distinct {exact} from {rows} comity_rows")
-        return (batch.column(0) for batch in reader_of(found, BATCH_ROWS))
+        relation = self.connection.sql(f"select distinct {exact} from {rows} comity_rows")
+        return (batch.column(0) for batch in reader_of(relation, BATCH_ROWS))
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         name, functions, raised = new_name(), self._functions, self._raised
@@ -174,18 +174,18 @@ class DuckDB(Engine):
 
         cells = ", ".join(_cell(self.quote(name), kind) for name, kind in types.items())
         hashes = f"""select sha256(concat({cells})) collate "C" as h from {rows} comity_rows order by 1 asc"""
-        found, rest, size = list[tuple[str, int]](), b"", _DIGITS * _GROUP_ROWS
-        with self._printing(types):
+        groups, rest, size = list[tuple[str, int]](), b"", _DIGITS * _GROUP_ROWS
+        with self._printing_in_utc(types):
             for batch in reader_of(self.connection.sql(hashes), BATCH_ROWS):
                 rest += batch.column(0).cast("string").buffers()[2][: _DIGITS * len(batch)].to_pybytes()
                 whole = len(rest) - len(rest) % size
                 runs = (rest[at : at + size] for at in range(0, whole, size))
-                found += [(hashlib.sha256(each).hexdigest(), _GROUP_ROWS) for each in runs]
+                groups += [(hashlib.sha256(run).hexdigest(), _GROUP_ROWS) for run in runs]
                 rest = rest[whole:]
-        return [*found, (hashlib.sha256(rest).hexdigest(), len(rest) // _DIGITS)] if rest else found
+        return [*groups, (hashlib.sha256(rest).hexdigest(), len(rest) // _DIGITS)] if rest else groups
 
     @contextmanager
-    def _printing(self, types: Mapping[str, str]) -> Generator[None]:
+    def _printing_in_utc(self, types: Mapping[str, str]) -> Generator[None]:
         """Print times in UTC, if `_cell` prints any with a zone. A project may have locked its settings."""
         is_needed = any(
             re.search("TIME ZONE|TZ", kind) and self.kind(kind) != "zoned" for kind in types.values()
@@ -213,31 +213,34 @@ class DuckDB(Engine):
             " current_database(), current_schema() from information_schema.tables"
             f" where lower(table_name) = lower({self.literal(name[-1])})"
         )
-        given, meant = tuple(map(self.folded, name)), dict[Name, bool]()
+        wanted, meant = tuple(map(self.folded, name)), dict[Name, bool]()
         for database, schema, table, is_searched, *current in listed:
             # Two parts are a schema and a table, or else a database and a table.
             spellings: list[Name] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
             spellings += [(database, table)] if is_searched or schema == "main" else []
-            if given in (tuple(map(self.folded, each)) for each in spellings):
+            if wanted in (tuple(map(self.folded, spelling)) for spelling in spellings):
                 meant[database, schema, table] = [database, schema] == current
-        first = [each for each in meant if meant[each]] or list(meant)
-        if len(first) > 1 or any(each[0] == "temp" for each in meant):
-            said = f"{self.named(name)} may mean a temporary table, or one of several tables"
-            raise EngineFailedError(f"{said}: name the database and the schema of a table that lasts")
+        first = [whole for whole in meant if meant[whole]] or list(meant)
+        if len(first) > 1 or any(whole[0] == "temp" for whole in meant):
+            problem = f"{self.named(name)} may mean a temporary table, or one of several tables"
+            raise EngineFailedError(f"{problem}: name the database and the schema of a table that lasts")
         return first[0] if first else None
 
     def beside(self, name: Name) -> list[str]:
         return [
-            each for (each,) in self.run(f"select table_name from duckdb_tables() where {self._in(name[:2])}")
+            table
+            for (table,) in self.run(
+                f"select table_name from duckdb_tables() where {self._filter_on(name[:2])}"
+            )
         ]
 
     def obstacle(self, name: Name) -> str:
-        if not self.run(f"select 1 from duckdb_tables() where {self._in(name)}"):
+        if not self.run(f"select 1 from duckdb_tables() where {self._filter_on(name)}"):
             return "it is a view"
         ((is_read_only, kind),) = self.run(
-            f"select readonly, type from duckdb_databases() where {self._in(name[:1])}"
+            f"select readonly, type from duckdb_databases() where {self._filter_on(name[:1])}"
         )
         if is_read_only:
             return "its database is read-only"
@@ -245,23 +248,23 @@ class DuckDB(Engine):
             return f"DuckDB does not show the triggers of {kind}"
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
-            writing = f"{self._in(name)} and event_manipulation <> 'UPDATE'"
+            writing = f"{self._filter_on(name)} and event_manipulation <> 'UPDATE'"
             for (trigger,) in self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
                 return f"it has the trigger {trigger}"
         pointing = self.run(
-            f"select table_name from duckdb_constraints() where {self._in(name[:2])}"
+            f"select table_name from duckdb_constraints() where {self._filter_on(name[:2])}"
             f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.literal(name[2])})"
         )
         return f"a foreign key of {pointing[0][0]} points at it" if pointing else ""
 
     def required(self, name: Name) -> set[str]:
         listed = self.run(
-            f"select column_name from duckdb_columns() where not is_nullable and {self._in(name)}"
+            f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"
         )
-        return {each for (each,) in listed}
+        return {column for (column,) in listed}
 
     def dataset(self, name: Name) -> DatasetForm | None:
-        ((path,),) = self.run(f"select path from duckdb_databases() where {self._in(name[:1])}")
+        ((path,),) = self.run(f"select path from duckdb_databases() where {self._filter_on(name[:1])}")
         # The options of a path may hold a token.
         return table_dataset(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
@@ -273,12 +276,12 @@ class DuckDB(Engine):
         table, names = self.named(name), map(self.folded, columns)
         self._constraints = self.run(
             "select constraint_type, array_to_string(constraint_column_names, ', ') from duckdb_constraints()"
-            f" where {self._in(name)} union all select 'UNIQUE', 'index ' || index_name from duckdb_indexes()"
-            f" where is_unique and {self._in(name)}"
+            f" where {self._filter_on(name)} union all select 'UNIQUE', 'index ' || index_name from duckdb_indexes()"
+            f" where is_unique and {self._filter_on(name)}"
         )
         plain = (
             "from duckdb_tables() join duckdb_databases() using (database_name)"
-            f" where {self._in(name)} and index_count = 0 and type = 'duckdb'"
+            f" where {self._filter_on(name)} and index_count = 0 and type = 'duckdb'"
         )
         if staged[0] == "(" and "rowid" not in names and self.run(plain):
             (end,) = self.numbers(table, ["max(rowid) + 1"])
@@ -290,7 +293,8 @@ class DuckDB(Engine):
 
     def create(self, name: Name, query: str) -> None:
         databases = [
-            (self.folded(each),) for (each,) in self.run("select database_name from duckdb_databases()")
+            (self.folded(database),)
+            for (database,) in self.run("select database_name from duckdb_databases()")
         ]
         if tuple(map(self.folded, name[:-1])) in databases:
             # A new schema with the name of a database would make the name ambiguous.
@@ -298,7 +302,7 @@ class DuckDB(Engine):
         else:
             super().create(name, query)
 
-    def _in(self, name: Name) -> str:
+    def _filter_on(self, name: Name) -> str:
         parts = zip(("database_name", "schema_name", "table_name"), name, strict=False)
         return " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
 

@@ -49,13 +49,13 @@ class Other(Engine):
         super().__init__(connection)
         self._has_begun = False
         if not self.drivers:
-            words = [word for each in type(connection).__mro__ for word in each.__module__.lower().split(".")]
+            words = [word for base in type(connection).__mro__ for word in base.__module__.lower().split(".")]
             driver = next((word for word in words if word in _PARSERS), words[0])
             if not {"psycopg", "psycopg2"}.isdisjoint(words):
                 # The adapter for PostgreSQL has not taken it.
-                said = connection.info.parameter_status
+                setting = connection.info.parameter_status
                 other = "redshift" if connection.info.server_version == _REDSHIFT else "postgres_protocol"
-                driver = "cockroachdb" if said("crdb_version") else other
+                driver = "cockroachdb" if setting("crdb_version") else other
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
         if not self.parser and self.takes(connection):
             # Many drivers lead to SQLite.
@@ -138,7 +138,7 @@ class Other(Engine):
         with closing(self.connection.cursor()) as cursor:
             cursor.execute(f"select * from {rows} comity_rows where 1 = 0")
             cursor.fetchall()
-            return {each[0]: f"type {each[1]}" for each in cursor.description}
+            return {column[0]: f"type {column[1]}" for column in cursor.description}
 
     def kind(self, name: str) -> Kind:
         del name
@@ -148,8 +148,8 @@ class Other(Engine):
         from comity.steps.tables.arrow import pa
 
         # With `distinct`, a collation could take two subjects for one.
-        found = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
-        return (pa.array(list({value for (value,) in each})) for each in found)
+        batches = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
+        return (pa.array(list({value for (value,) in batch})) for batch in batches)
 
     def found(self, name: Name) -> Name | None:
         try:
@@ -167,7 +167,7 @@ class Other(Engine):
             sql = f"select name from {self.named(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
         elif len(name) > 1:
             sql += f" where table_schema = {self.literal(name[-2])}"
-        return [each for (each,) in self.run(sql)]
+        return [table for (table,) in self.run(sql)]
 
     def lacking(self, name: Name) -> str:
         del name
@@ -185,8 +185,8 @@ class Other(Engine):
 
     def obstacle(self, name: Name) -> str:
         sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
-        found = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
-        return "it is no plain table, or it has a trigger, or a foreign key points at it" if found else ""
+        rows = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
+        return "it is no plain table, or it has a trigger, or a foreign key points at it" if rows else ""
 
     def create(self, name: Name, query: str) -> None:
         self.run(f"create table {self.named(name)} as {query}")

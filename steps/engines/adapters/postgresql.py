@@ -236,7 +236,7 @@ class PostgreSQL(Engine):
             # The server may read quotes and comments unlike sqlglot. It opens no cursor for several statements.
             block = f"declare c refcursor; begin open c for execute {self.literal(query)}; close c; end"
             self._execute(f"do {self.literal(block)}")
-        numbers = [(each[0], each[1]) for each in self._execute(query)[0] or ()]
+        numbers = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
         if len(dict(numbers)) < len(numbers) or not numbers:
             raise unwritable(
                 "columns_not_named", "each column needs a name of its own: name the columns of the query"
@@ -254,7 +254,7 @@ class PostgreSQL(Engine):
         return self._array([], self.columns(rows)[column])
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        return (values for _, values in self._keyed(rows, column))
+        return (values for _, values in self._keys_and_values(rows, column))
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         from comity.steps.tables.arrow import pa
@@ -264,7 +264,7 @@ class PostgreSQL(Engine):
             f"select cast(null as text) as original, cast(null as {result}) as changed limit 0"
         )
         statement = f"copy {mapping} from stdin (format csv, header, encoding 'utf8')"
-        for keys, values in self._keyed(rows, column):
+        for keys, values in self._keys_and_values(rows, column):
             lines = io.BytesIO()
             importlib.import_module("pyarrow.csv").write_csv(
                 pa.table({"a": keys, "b": function(values)}), lines
@@ -283,7 +283,7 @@ class PostgreSQL(Engine):
         """A text for each value, and for null. It is compared by its bytes, whatever the collation is."""
         return f"""(coalesce('=' || cast(comity_rows.{self.quote(column)} as text), '') collate "C")"""
 
-    def _keyed(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
+    def _keys_and_values(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
         """Yield pairs of arrays: distinct keys of a column, and the value of each."""
         from comity.steps.tables.arrow import pa, pc
 
@@ -293,12 +293,12 @@ class PostgreSQL(Engine):
         query = f"select distinct {listed} from {rows} comity_rows"
         self._execute(f"declare {cursor} no scroll cursor with hold for {query}")
         try:
-            while found := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
-                keys = pa.array([each[0] for each in found], pa.string())
+            while batch := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
+                keys = pa.array([row[0] for row in batch], pa.string())
                 if is_text:
                     yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
                 else:
-                    yield keys, self._array([each[1] for each in found], kind)
+                    yield keys, self._array([row[1] for row in batch], kind)
         finally:
             with suppress(Exception):
                 self._execute(f"close {cursor}")
@@ -333,12 +333,12 @@ class PostgreSQL(Engine):
         settings = _PRINTING | _HASHING
         (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in settings))
         self._set(settings)
-        found = self.run(
+        groups = self.run(
             f"select encode(sha256({joined}), 'hex'), sum(n) from ({hashes} group by 1) comity_rows"
             " group by get_byte(h, 0) * 16 + get_byte(h, 1) / 16"
         )
         self._set(dict(zip(settings, before, strict=True)))
-        return [(digest, int(count)) for digest, count in found]
+        return [(digest, int(count)) for digest, count in groups]
 
     def _set(self, settings: Mapping[str, str]) -> None:
         """Change settings until the transaction ends."""
@@ -355,29 +355,29 @@ class PostgreSQL(Engine):
 
     def beside(self, name: Name) -> list[str]:
         return [
-            each
-            for (each,) in self.run(
+            table
+            for (table,) in self.run(
                 f"select tablename from pg_tables where schemaname = {self.literal(name[1])}"
             )
         ]
 
     def obstacle(self, name: Name) -> str:
-        found = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
-        return str(found[0][0]) if found else ""
+        obstacles = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
+        return str(obstacles[0][0]) if obstacles else ""
 
     def lacking(self, name: Name) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
             return f"a table and a schema with names of at most {_NAME_BYTES_MAX} bytes"
         schema = self.literal(name[-2]) if len(name) > 1 else "null"
-        found = self.run(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
-        return ", and ".join(each for (each,) in found)
+        rights = self.run(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
+        return ", and ".join(right for (right,) in rights)
 
     def required(self, name: Name) -> set[str]:
         listed = self.run(
             "select attname from pg_attribute join pg_type t on t.oid = atttypid"
             f" where attrelid = {self.literal(self.named(name))}::regclass and (attnotnull or typnotnull)"
         )
-        return {each for (each,) in listed}
+        return {column for (column,) in listed}
 
     def dataset(self, name: Name) -> DatasetForm | None:
         return table_dataset(f"postgres://{self.connection.info.host}:{self.connection.info.port}", *name)
@@ -447,7 +447,7 @@ class PostgreSQL(Engine):
         table, types, values = (
             self.named(name),
             self.columns(staged),
-            {each: self.quote(each) for each in columns},
+            {column: self.quote(column) for column in columns},
         )
         for column, kind in self.run(
             _OTHER_TYPES.format(table=self.literal(table), staged=self.literal(staged))
@@ -455,11 +455,11 @@ class PostgreSQL(Engine):
             values[column] = f"cast({self.quote(column)} as {kind})"
             is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote(column)}"
             if self.run(f"select 1 from {staged} where {is_changed} limit 1"):
-                said = (
+                problem = (
                     f"the column {column!r} is of type {kind} in {table}, which would round or cut new values"
                 )
                 raise unwritable(
-                    "columns_changed", f"{said}. Change that type, or cast the column in the query"
+                    "columns_changed", f"{problem}. Change that type, or cast the column in the query"
                 )
         self.allow_deletes(table)
         self._execute(

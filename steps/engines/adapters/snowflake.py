@@ -66,7 +66,7 @@ class Snowflake(Other):
 
     def named(self, name: Name) -> str:
         """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
-        is_written = self._written[0] and self._written[0] == self._whole(name)
+        is_written = self._written[0] and self._written[0] == self._whole_name(name)
         return self._written[1] if is_written else super().named(name)
 
     def drop_temporaries(self) -> None:
@@ -75,9 +75,7 @@ class Snowflake(Other):
 
     def columns(self, rows: str) -> dict[str, str]:
         with closing(self.connection.cursor()) as cursor:
-            return {
-                each.name: _type_of(each) for each in cursor.describe(f"select * from {rows} comity_rows")
-            }
+            return {col.name: _type_of(col) for col in cursor.describe(f"select * from {rows} comity_rows")}
 
     def kind(self, name: str) -> Kind:
         return _about(name)[0]
@@ -87,12 +85,12 @@ class Snowflake(Other):
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         kind = self.columns(rows)[column]
-        found = self.batches(self._keyed(rows, column, kind))
-        return (_array([value for _, value in each], kind) for each in found)
+        batches = self.batches(self._keys_query(rows, column, kind))
+        return (_array([value for _, value in batch], kind) for batch in batches)
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         kind, results = self.columns(rows)[column], new_name()
-        keyed = self._keyed(rows, column, kind)
+        keyed = self._keys_query(rows, column, kind)
         keys = self.temporary(f"select row_number() over (order by k) as n, k, v from ({keyed})")
         self.run(f"create temporary table {results} (v variant)")
         self.temporaries.append(results)
@@ -115,7 +113,7 @@ class Snowflake(Other):
     def _cell(self, column: str, kind: str) -> str:
         return f"coalesce({_about(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
 
-    def _keyed(self, rows: str, column: str, kind: str) -> str:
+    def _keys_query(self, rows: str, column: str, kind: str) -> str:
         value = f"any_value(comity_rows.{self.quote(column)})"
         return f"select {self._cell(column, kind)} as k, {value} as v from {rows} comity_rows group by 1"
 
@@ -123,16 +121,16 @@ class Snowflake(Other):
         return f"regexp_like(collate({text}, ''), '{PSEUDONYM_FORM}')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        cells = " || ',' || ".join(self._cell(*each) for each in types.items())
+        cells = " || ',' || ".join(self._cell(*column) for column in types.items())
         hashes = f"select sha2({cells}, 256) as h, count(*) as n from {rows} comity_rows group by 1"
         joined = "listagg(h || cast(n as text), ',') within group (order by h)"
-        found = self.run(f"select sha2({joined}, 256), sum(n) from ({hashes}) group by left(h, 3)")
-        return [(digest, int(count)) for digest, count in found]
+        groups = self.run(f"select sha2({joined}, 256), sum(n) from ({hashes}) group by left(h, 3)")
+        return [(digest, int(count)) for digest, count in groups]
 
     def loaded(self, rows: str) -> Any:
         return super().loaded(rows).rename(columns=str.lower)
 
-    def _whole(self, name: Name) -> Name:
+    def _whole_name(self, name: Name) -> Name:
         whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
         if not all(whole):
             raise EngineFailedError(
@@ -144,13 +142,13 @@ class Snowflake(Other):
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
-        found = self.run(
+        rows = self.run(
             f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
         )
-        return [each for (each,) in found]
+        return [value for (value,) in rows]
 
     def found(self, name: Name) -> Name | None:
-        whole = self._whole(name)
+        whole = self._whole_name(name)
         return whole if any(self._listed("1", view, whole) for view in ("tables", "views")) else None
 
     def beside(self, name: Name) -> list[str]:
@@ -172,7 +170,7 @@ class Snowflake(Other):
 
     def create(self, name: Name, query: str) -> None:
         super().create(name, query)
-        self._written = self._whole(name), f"({query})"
+        self._written = self._whole_name(name), f"({query})"
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
         super().replace(name, columns, staged, where)
@@ -180,7 +178,7 @@ class Snowflake(Other):
 
     def lock(self, name: Name) -> None:
         """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
-        whole, before = self._whole(name), (self.connection.database, self.connection.schema)
+        whole, before = self._whole_name(name), (self.connection.database, self.connection.schema)
         schemata = self.run(f"select schema_name from {self.quote(whole[0])}.information_schema.schemata")
         if (whole[1],) not in schemata:
             # This needs a right even if the schema exists, and it changes the schema of the session.
@@ -200,14 +198,14 @@ def _type_of(column: Any) -> str:
 
 
 def _about(kind: str) -> tuple[Kind, str, str]:
-    return next(each for form, each in _TYPES.items() if re.fullmatch(form, kind))
+    return next(entry for form, entry in _TYPES.items() if re.fullmatch(form, kind))
 
 
 def _array(values: Sequence[Any], kind: str) -> Any:
     from comity.steps.tables.arrow import pa
 
     family, alias, _ = _about(kind)
-    is_large = family == "whole" and any(abs(int(each or 0)) >> 63 for each in values)
+    is_large = family == "whole" and any(abs(int(value or 0)) >> 63 for value in values)
     if (number := re.fullmatch(r"number\((\d+),(\d+)\)", kind)) and (is_large or not alias):
         return pa.array(values, pa.decimal128(*map(int, number.groups())))
     return pa.array(values, pa.timestamp("us", "UTC") if family == "zoned" else alias) if alias else None

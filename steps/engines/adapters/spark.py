@@ -97,7 +97,7 @@ class Spark(Engine):
 
     @classmethod
     def takes(cls, given: object) -> bool:
-        return any(each.__name__ == "SparkSession" for each in type(given).__mro__)
+        return any(base.__name__ == "SparkSession" for base in type(given).__mro__)
 
     def quote(self, name: str) -> str:
         if "${" in name:
@@ -119,7 +119,7 @@ class Spark(Engine):
         return name.lower()
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
-        with _from_executors():
+        with _executor_errors():
             return list(map(tuple, self.connection.sql(sql).collect()))
 
     def said(self, error: Exception, *, hides: bool) -> str:
@@ -128,7 +128,7 @@ class Spark(Engine):
 
     def _later(self, release: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
-        self._releases.callback(_tried, release, *arguments)
+        self._releases.callback(_quiet, release, *arguments)
 
     def frame(self, rows: str) -> Any:
         return self.connection.sql(f"select * from {rows} comity_rows")
@@ -137,12 +137,12 @@ class Spark(Engine):
         """A name for a data frame, until the transaction ends."""
         frame.createTempView(name := new_name())
         # `DROP VIEW` would also take the project's own frame out of Spark's cache.
-        self._later(_forget, self.connection, name)
+        self._later(_drop_view, self.connection, name)
         return name
 
     def checkpoint(self, query: str, *, eager: bool) -> Any:
         """The rows of a query, kept by the executors. Unlike a cache, they are never computed again."""
-        with _from_executors():
+        with _executor_errors():
             return self.connection.sql(query).localCheckpoint(eager=eager)
 
     def temporary(self, query: str) -> str:
@@ -169,10 +169,10 @@ class Spark(Engine):
             self.drop_temporaries()
 
     def columns(self, rows: str) -> dict[str, str]:
-        found: list[tuple[str, str]] = self.frame(rows).dtypes
-        if not found or len({self.folded(name) for name, _ in found}) < len(found):
+        types: list[tuple[str, str]] = self.frame(rows).dtypes
+        if not types or len({self.folded(name) for name, _ in types}) < len(types):
             raise unwritable("columns_not_named", "each column needs a name of its own: rename the columns")
-        return dict(found)
+        return dict(types)
 
     def kind(self, name: str) -> Kind:
         return kind_among(_KINDS, name)
@@ -195,9 +195,9 @@ class Spark(Engine):
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         kind, text = self.example(rows, column).type, self._text(column, self.columns(rows)[column])
-        with _from_executors():
-            found = self.connection.sql(f"select distinct {text} from {rows} comity_rows").toLocalIterator()
-            while texts := [each for (each,) in islice(found, BATCH_ROWS)]:
+        with _executor_errors():
+            stream = self.connection.sql(f"select distinct {text} from {rows} comity_rows").toLocalIterator()
+            while texts := [value for (value,) in islice(stream, BATCH_ROWS)]:
                 yield _parsed(texts, kind)
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
@@ -208,8 +208,8 @@ class Spark(Engine):
         @shows_no_value
         def of_texts(texts: Any) -> Any:
             encoded = pa.array(texts, pa.string()).dictionary_encode(null_encoding="encode")
-            found = function(_parsed(encoded.dictionary, kind)).cast(pa.string())
-            return found.take(encoded.indices).to_pandas()
+            changed = function(_parsed(encoded.dictionary, kind)).cast(pa.string())
+            return changed.take(encoded.indices).to_pandas()
 
         def call(texts):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # PySpark interprets type hints
             try:
@@ -242,11 +242,11 @@ class Spark(Engine):
         named, joined = ", ".join(texts), ", ',', ".join(cells)
         hashes = f"select sha2(concat({joined}), 256) as h from (select {named} from {rows} comity_rows)"
         spread = f"select /*+ repartition({self._tasks(rows)}g) */ left(h, 3) as g, h from ({hashes})"
-        found = self.run(
+        groups = self.run(
             "select sha2(concat_ws('', sort_array(collect_list(entry))), 256), sum(n) from"
             f" (select g, concat(h, count(*), ',') as entry, count(*) as n from ({spread}) group by h, g) group by g"
         )
-        return [(digest, int(count)) for digest, count in found]
+        return [(digest, int(count)) for digest, count in groups]
 
     def _tasks(self, rows: str) -> str:
         """The number of tasks for the groups of a digest, with a comma. It is empty if Spark may choose."""
@@ -266,12 +266,12 @@ class Spark(Engine):
             return None
         # The session may still know the files that another process has replaced.
         catalog.refreshTable(table)
-        found = catalog.getTable(table)
-        return (found.name,) if found.isTemporary else (found.catalog, *found.namespace, found.name)
+        entry = catalog.getTable(table)
+        return (entry.name,) if entry.isTemporary else (entry.catalog, *entry.namespace, entry.name)
 
     def beside(self, name: Name) -> list[str]:
         listed = self.run(f"show tables in {super().named(name[:-1])}") if name[:-1] else []
-        return [each for _, each, is_temporary in listed if not is_temporary]
+        return [table for _, table, is_temporary in listed if not is_temporary]
 
     def _about(self, table: str) -> dict[str, str]:
         """The catalogue's entry for a table, without its columns."""
@@ -296,7 +296,7 @@ class Spark(Engine):
         return ""
 
     def required(self, name: Name) -> set[str]:
-        return {each.name for each in self.connection.table(self.named(name)).schema if not each.nullable}
+        return {field.name for field in self.connection.table(self.named(name)).schema if not field.nullable}
 
     def dataset(self, name: Name) -> DatasetForm | None:
         # The address of a warehouse may hold a password.
@@ -316,7 +316,7 @@ class Spark(Engine):
                 lambda: self.run(f"create table {table} as select * from {rows}"),
             )
             return
-        listed = ", ".join(f"{self.quote(each)} {kind}" for each, kind in self.columns(f"({query})").items())
+        listed = ", ".join(f"{self.quote(col)} {kind}" for col, kind in self.columns(f"({query})").items())
         staging, confirm = self._staging(name, f"({listed}) using {provider}")
         self.run(f"insert into {staging} {query}")
 
@@ -331,7 +331,7 @@ class Spark(Engine):
                     "the catalogue renames no tables, so Comity cannot create one in one step."
                     f" Run this first: create table {table} ({listed}) using {provider}"
                 ) from None
-            _tried(
+            _quiet(
                 self.run,
                 f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",
             )
@@ -360,7 +360,7 @@ class Spark(Engine):
 
         def commit() -> None:
             confirm()
-            old, new = (self.literal(self._about(each)["Location"]) for each in (table, staging))
+            old, new = (self.literal(self._about(holder)["Location"]) for holder in (table, staging))
             self.run(f"alter table {staging} set tblproperties ('comity.old' = {old})")
             self.run(f"alter table {table} set location {new}")
 
@@ -376,7 +376,7 @@ class Spark(Engine):
                 if now != seen:
                     seen, since = now, time.monotonic()
                 elif time.monotonic() - since > LEASE_SECONDS:
-                    self._drop(name, staging, now.get("comity.writer"))
+                    self._drop_staging(name, staging, now.get("comity.writer"))
                 time.sleep(LEASE_SECONDS / 60)
                 continue
             try:
@@ -385,7 +385,7 @@ class Spark(Engine):
             except Exception:
                 if not self._properties(staging):
                     raise
-        self._later(self._drop, name, staging, writer)
+        self._later(self._drop_staging, name, staging, writer)
         if moves:
             folder = f"{self._about(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
             self.run(f"alter table {staging} set location {self.literal(folder)}")
@@ -393,7 +393,7 @@ class Spark(Engine):
 
         def give_signs() -> None:
             while not ended.wait(LEASE_SECONDS / 6):
-                _tried(self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')")
+                _quiet(self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')")
 
         def confirm() -> None:
             ended.set()
@@ -419,13 +419,13 @@ class Spark(Engine):
                 raise
             return {}
 
-    def _drop(self, name: Name, staging: str, writer: str | None) -> None:
+    def _drop_staging(self, name: Name, staging: str, writer: str | None) -> None:
         """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
-        if not (known := self._properties(staging)) or known.get("comity.writer") != writer:
+        if not (properties := self._properties(staging)) or properties.get("comity.writer") != writer:
             return
-        both = (staging, super().named(name)) if "comity.old" in known and self.found(name) else ()
-        if len({self._about(each)["Location"] for each in both}) == 1:
-            self.run(f"alter table {staging} set location {self.literal(known['comity.old'])}")
+        both = (staging, super().named(name)) if "comity.old" in properties and self.found(name) else ()
+        if len({self._about(table)["Location"] for table in both}) == 1:
+            self.run(f"alter table {staging} set location {self.literal(properties['comity.old'])}")
         self.run(f"drop table if exists {staging}")
 
 
@@ -437,7 +437,7 @@ def _parsed(texts: Any, kind: Any) -> Any:
     return (values.cast(pa.int64()) if getattr(kind, "tz", None) else values).cast(kind)
 
 
-def _tried(function: Callable[..., object], *arguments: object) -> None:
+def _quiet(function: Callable[..., object], *arguments: object) -> None:
     with suppress(Exception):
         function(*arguments)
 
@@ -448,23 +448,23 @@ def free(frame: Any) -> None:
         frame._jdf.queryExecution().analyzed().collectLeaves().head().rdd().unpersist(False)  # noqa: SLF001
 
 
-def _forget(session: Any, view: str) -> None:
+def _drop_view(session: Any, view: str) -> None:
     classic = getattr(session, "__dict__", {}).get("_jsparkSession")
     (classic.sessionState().catalog() if classic else session.catalog).dropTempView(view)
 
 
 @contextmanager
-def _from_executors() -> Generator[None]:
+def _executor_errors() -> Generator[None]:
     """Raise the `UnwritableError` of a function as itself, and explain a package that executors lack."""
     try:
         yield
     except Exception as exc:
-        if found := re.search(r"comity_cause_([0-9a-f]+)", str(exc)):
-            code, said, parameters = json.loads(bytes.fromhex(found[1]))
-            raise unwritable(code, said, **parameters) from None
-        if found := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
+        if match := re.search(r"comity_cause_([0-9a-f]+)", str(exc)):
+            code, message, parameters = json.loads(bytes.fromhex(match[1]))
+            raise unwritable(code, message, **parameters) from None
+        if match := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
             raise EngineFailedError(
-                f"the Python of Spark's executors lacks the package {found[1]}. Install the same version of Comity"
+                f"the Python of Spark's executors lacks the package {match[1]}. Install the same version of Comity"
                 " there, with pandas and pyarrow, or set PYSPARK_PYTHON to a Python that has them"
             ) from None
         raise

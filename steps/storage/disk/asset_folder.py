@@ -133,7 +133,7 @@ class AssetFolder:
         return SHARED if self.shared else own
 
     @property
-    def _least(self) -> int:
+    def _least_rights(self) -> int:
         """Rights that each file gets, whatever the one before had."""
         return GROUP.file if self.group else 0
 
@@ -151,7 +151,7 @@ class AssetFolder:
         longest = NAME_BYTES_MAX - len(f".{ending}{SIDECAR_ENDING}")
         if partition:
             parts += partition_parts(partition, longest)
-        for part, most in ((parts[-1], longest), *((each, NAME_BYTES_MAX) for each in parts[:-1])):
+        for part, most in ((parts[-1], longest), *((folder, NAME_BYTES_MAX) for folder in parts[:-1])):
             if len(part.encode()) > most:
                 raise ConfigError(
                     f"{part[:80]!r}... is too long for the name of a file: at most {most} bytes"
@@ -169,7 +169,7 @@ class AssetFolder:
         """
         beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
         try:
-            self._make(path.parent)
+            self._make_folder(path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             handle = os.open(beside, flags, self._modes.file)
             try:
@@ -182,7 +182,7 @@ class AssetFolder:
                     os.fsync(file.fileno())
                 if self.group:
                     set_mode(beside, GROUP.file)
-                take_rights(beside, path, self._least)
+                take_rights(beside, path, self._least_rights)
                 replace(beside, path)
             except BaseException:
                 beside.unlink(missing_ok=True)
@@ -197,18 +197,18 @@ class AssetFolder:
         Raises:
             FileError: the disk refuses.
         """
-        beside = _next_to(path)
+        beside = _new_staged_path(path)
         if isinstance(data, bytes):
             self.write(beside, data)
         else:
             self._link(data, beside)
         return beside
 
-    def _make(self, folder: Path) -> None:
+    def _make_folder(self, folder: Path) -> None:
         if folder.is_dir():
             return
         if folder != self.root:
-            self._make(folder.parent)
+            self._make_folder(folder.parent)
         folder.mkdir(self._modes.folder, parents=True, exist_ok=True)
         if self.group:
             # The umask may have taken the group's rights.
@@ -221,7 +221,7 @@ class AssetFolder:
             FileError: the disk refuses.
         """
         try:
-            self._make(target.parent)
+            self._make_folder(target.parent)
             target.unlink(missing_ok=True)
             try:
                 os.link(source, target)
@@ -238,9 +238,9 @@ class AssetFolder:
         Raises:
             FileError: the disk refuses.
         """
-        beside = _next_to(path)
+        beside = _new_staged_path(path)
         try:
-            self._make(beside.parent)
+            self._make_folder(beside.parent)
             lock = WriterLock(lock_of(beside))
         except OSError as exc:
             raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
@@ -262,7 +262,7 @@ class AssetFolder:
         Raises:
             FileError: the disk refuses.
         """
-        _clear(path)
+        _delete_leftovers(path)
         if not unfinished(path, sidecars=True):
             return False
         with _alone_at(path):
@@ -279,7 +279,7 @@ class AssetFolder:
         """
         with _alone_at(path):
             if not beside.exists():
-                return self._has(path, sidecar)
+                return self._has_version(path, sidecar)
             self.write(sidecar_of(beside), sidecar)
             self._finish(path)
             return True
@@ -293,8 +293,8 @@ class AssetFolder:
             FileError: the disk refuses.
         """
         with _alone_at(path):
-            made = generation_of(sidecar)
-            if made is None or made != _generation_at(path) or not _lies_at(path, file):
+            generation = generation_of(sidecar)
+            if generation is None or generation != _generation_at(path) or not _has_same_bytes(path, file):
                 self.write(sidecar_of(self.write_beside(path, file.kept)), sidecar)
                 self._finish(path)
 
@@ -315,16 +315,16 @@ class AssetFolder:
                 file, sidecar = _readable(version), _sidecar_at(version)
                 if file is None or sidecar is None or file.digest != digest:
                     continue
-                self._keep(path)
+                self._keep_current(path)
                 for other in kept_versions(path):
                     if other.name > version.name:
-                        _mark_of(other).touch(PRIVATE.file)
-                _mark_of(version).unlink(missing_ok=True)
+                        _rollback_mark(other).touch(PRIVATE.file)
+                _rollback_mark(version).unlink(missing_ok=True)
                 # Use the same steps as for a new version, so that the next process can finish them after a crash.
                 beside = self.write_beside(path, file.kept)
                 self.write(sidecar_of(beside), sidecar)
                 self._move(path, beside)
-                self._forget(path)
+                self._delete_oldest(path)
                 return True
         return False
 
@@ -339,9 +339,9 @@ class AssetFolder:
             newest, there = sealed_at(path), sealed_at(kept)
             if newest and newest.digest == digest and (there is None or there.heading != newest.heading):
                 kept.unlink(missing_ok=True)
-            if not kept.exists() and (found := version_with(path, digest)) is not None:
-                self.keep_salt(kept, found.salt, like=found.path)
-                self._link(found.path, kept)
+            if not kept.exists() and (version := version_with(path, digest)) is not None:
+                self.keep_salt(kept, version.salt, like=version.path)
+                self._link(version.path, kept)
                 flush_folder(kept.parent)
 
     def keep_salt(self, path: Path, salt: bytes, *, like: Path | None = None) -> None:
@@ -360,29 +360,29 @@ class AssetFolder:
                 self.write(sidecar_of(path), with_salt(sidecar, salt))
         elif salt:
             self.write(salt_of(path), salt)
-            take_rights(salt_of(path), like or path, self._least)
+            take_rights(salt_of(path), like or path, self._least_rights)
         if not salt:
             salt_of(path).unlink(missing_ok=True)
 
     def _finish(self, path: Path) -> bool:
         moved = False
         pairs = [
-            each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in unfinished(path, sidecars=True)
+            file.with_name(file.name.removesuffix(SIDECAR_ENDING)) for file in unfinished(path, sidecars=True)
         ]
         # First finish interrupted moves: the new bytes are in place, but with the sidecar of the version before.
         for beside in sorted(pairs, key=Path.exists):
             if beside.exists():
-                made = _generation_at(beside)
-                there = _generation_at(path)
-                if made is not None and there is not None and there.follows(made):
-                    self._keep_before(path, beside, made.number)
+                staged = _generation_at(beside)
+                current = _generation_at(path)
+                if staged is not None and current is not None and current.follows(staged):
+                    self._keep_before(path, beside, staged.number)
                     continue
-                if made is None or there != made:
+                if staged is None or current != staged:
                     # Otherwise the same version is in place, and somebody may have changed its bytes since.
-                    self._keep(path)
+                    self._keep_current(path)
             self._move(path, beside)
             moved = True
-        self._forget(path)
+        self._delete_oldest(path)
         return moved
 
     def _move(self, path: Path, beside: Path) -> None:
@@ -392,40 +392,40 @@ class AssetFolder:
             take_group(sidecar_of(beside), path.parent)
             take_rights(beside, sidecar_of(beside))
         for source, target in pair:
-            take_rights(source, path, self._least)
+            take_rights(source, path, self._least_rights)
             with contextlib.suppress(FileNotFoundError):
                 replace(source, target)
         take_away(beside)
         flush_folder(path.parent)
 
-    def _has(self, path: Path, sidecar: bytes) -> bool:
+    def _has_version(self, path: Path, sidecar: bytes) -> bool:
         """Whether a version is in place or kept, or a later version is in place."""
-        made = generation_of(sidecar)
-        there = _generation_at(path)
-        if there is not None and there.follows(made):
+        generation = generation_of(sidecar)
+        current = _generation_at(path)
+        if current is not None and current.follows(generation):
             return True
-        return any(_sidecar_at(each) == sidecar for each in (path, *kept_versions(path)))
+        return any(_sidecar_at(file) == sidecar for file in (path, *kept_versions(path)))
 
-    def _keep(self, path: Path) -> None:
+    def _keep_current(self, path: Path) -> None:
         """Keep the current version as a pair of links before it is replaced."""
         sidecar = sidecar_of(path)
         if not (self.versions and path.is_file() and sidecar.is_file()):
             # No versions are kept, or the file has no sidecar and so is not a version.
             return
         known = kept_versions(path)
-        standing = [each for each in known if not is_rolled_back(each)]
-        if any(_is_same(path, each) for each in (*known[-1:], *standing[-1:])):
+        standing = [version for version in known if not is_rolled_back(version)]
+        if any(_is_same(path, version) for version in (*known[-1:], *standing[-1:])):
             # It is kept already: it was put back, or a process ended between keeping it and replacing it.
             return
         last = int(known[-1].name.rpartition(".")[2], 16) if known else 0
-        kept = self._kept(path, number_after(last, _generation_at(path)))
+        kept = self._kept_path(path, number_after(last, _generation_at(path)))
         # In this order, so that every kept file has its sidecar.
         self._link(sidecar, sidecar_of(kept))
         self._link(path, kept)
 
     def _keep_before(self, path: Path, beside: Path, number: int) -> None:
         """Keep a version that arrives when a later version is already in place."""
-        kept = self._kept(path, number)
+        kept = self._kept_path(path, number)
         if self.versions and not kept.exists():
             replace(sidecar_of(beside), sidecar_of(kept))
             replace(beside, kept)
@@ -434,20 +434,20 @@ class AssetFolder:
             beside.unlink(missing_ok=True)
         salt_of(beside).unlink(missing_ok=True)
 
-    def _kept(self, path: Path, number: int) -> Path:
+    def _kept_path(self, path: Path, number: int) -> Path:
         folder = path.parent / VERSIONS_FOLDER
         folder.mkdir(self._modes.folder, exist_ok=True)
         return folder / f"{short_name(path)}.{number:0{NUMBER_DIGITS}x}"
 
-    def _forget(self, path: Path) -> None:
+    def _delete_oldest(self, path: Path) -> None:
         """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others."""
         if not self.versions:
             return
         known = kept_versions(path)
         for rolled_back in (False, True):
-            some = [each for each in known if is_rolled_back(each) is rolled_back]
+            some = [version for version in known if is_rolled_back(version) is rolled_back]
             for old in some[: max(0, len(some) - self.versions)]:
-                for file in (old, sidecar_of(old), _mark_of(old)):
+                for file in (old, sidecar_of(old), _rollback_mark(old)):
                     file.unlink(missing_ok=True)
 
 
@@ -469,8 +469,8 @@ def files_below(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
 
 def beside_sidecars(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
     """The paths below a folder that have a sidecar, as `files_below` finds them."""
-    sidecars = (each for each in files_below(root, left_out) if each.name.endswith(SIDECAR_ENDING))
-    return (each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in sidecars)
+    sidecars = (file for file in files_below(root, left_out) if file.name.endswith(SIDECAR_ENDING))
+    return (file.with_name(file.name.removesuffix(SIDECAR_ENDING)) for file in sidecars)
 
 
 def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:
@@ -482,12 +482,12 @@ def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:
     return _staged(path, SIDECAR_ENDING if sidecars else "")
 
 
-def _next_to(path: Path) -> Path:
+def _new_staged_path(path: Path) -> Path:
     """A new path for a staged version of a file."""
     return path.parent / NEXT_FOLDER / f"{short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
 
 
-def _clear(path: Path) -> None:
+def _delete_leftovers(path: Path) -> None:
     """Delete what writers left that ended before their bytes were complete, or after the bytes were in place."""
     for lock in _staged(path, LOCK_ENDING):
         beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
@@ -508,14 +508,14 @@ def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
 
 
 def _staged(path: Path, ending: str) -> list[Path]:
-    found: list[tuple[int, Path]] = []
+    dated: list[tuple[int, Path]] = []
     try:
         for file in named_after(path, NEXT_FOLDER, ending):
             with contextlib.suppress(FileNotFoundError):
-                found.append((file.lstat().st_mtime_ns, file))
+                dated.append((file.lstat().st_mtime_ns, file))
     except OSError as exc:
         raise FileError(f"{path.parent} cannot be read: {exc.strerror}") from exc
-    return [beside for _, beside in sorted(found)]
+    return [beside for _, beside in sorted(dated)]
 
 
 @contextlib.contextmanager
@@ -534,10 +534,10 @@ def _alone_at(path: Path) -> Generator[None]:
 
 def is_rolled_back(version: Path) -> bool:
     """Whether a kept version was rolled back."""
-    return _mark_of(version).exists()
+    return _rollback_mark(version).exists()
 
 
-def _mark_of(version: Path) -> Path:
+def _rollback_mark(version: Path) -> Path:
     return version.with_name(version.name + _ROLLED_BACK_ENDING)
 
 
@@ -548,8 +548,8 @@ def _generation_at(path: Path) -> Generation | None:
 
 def _is_same(path: Path, kept: Path) -> bool:
     """Whether a kept version is the one that is in place: both have the same sidecar."""
-    one = _sidecar_at(path)
-    return one is not None and one == _sidecar_at(kept)
+    sidecar = _sidecar_at(path)
+    return sidecar is not None and sidecar == _sidecar_at(kept)
 
 
 def _readable(path: Path) -> VersionFile | None:
@@ -574,7 +574,7 @@ def _sidecar_at(path: Path) -> bytes | None:
         return None
 
 
-def _lies_at(path: Path, file: VersionFile) -> bool:
+def _has_same_bytes(path: Path, file: VersionFile) -> bool:
     """Whether a file has the same bytes as one that was read."""
     if isinstance(file, ReadFile) and sealed_at(path) is None:
         return holds(path, file.data)
@@ -594,8 +594,8 @@ def results_folder(path: Path) -> Path:
 
 def version_with(path: Path, digest: str) -> VersionFile | None:
     """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
-    found = map(_readable, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
-    return next((each for each in found if each is not None and each.digest == digest), None)
+    files = map(_readable, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
+    return next((file for file in files if file is not None and file.digest == digest), None)
 
 
 def holds(path: Path, data: bytes) -> bool:
@@ -637,15 +637,15 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
         raise FileError(f"{path} cannot be read: {why}") from exc
     try:
         with os.fdopen(handle, "rb") as file:
-            found = os.fstat(file.fileno())
-            if not stat.S_ISREG(found.st_mode):
+            status = os.fstat(file.fileno())
+            if not stat.S_ISREG(status.st_mode):
                 raise FileError(f"{path} is not a regular file")
-            if found.st_size > bytes_max:
+            if status.st_size > bytes_max:
                 raise FileError(f"{path} is larger than {bytes_max} bytes")
-            data = file.read(found.st_size + 1)
+            data = file.read(status.st_size + 1)
     except OSError as exc:
         raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
-    if len(data) > found.st_size:
+    if len(data) > status.st_size:
         raise FileError(f"{path} grows while it is read")
     return ReadFile(path, data, hashlib.sha256(data).hexdigest())
 
@@ -670,17 +670,17 @@ def salt_beside(path: Path) -> bytes:
 
 def read_sidecar(path: Path) -> bytes | None:
     """The sidecar of a file; None if it has none. Raises as `read_file`."""
-    found = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
-    return found.data if found is not None else None
+    file = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
+    return file.data if file is not None else None
 
 
 def actuation_beside(path: Path) -> Actuation | None:
     """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
     try:
-        made = made_in(read_sidecar(path) or b"")
+        record = made_in(read_sidecar(path) or b"")
     except FileError:
         return None
-    return made[1] if made is not None else None
+    return record[1] if record is not None else None
 
 
 def read_own(path: Path) -> VersionFile | None:

@@ -41,12 +41,12 @@ def partition_parts(partition: str, longest: int) -> list[str]:
     if len(PARTITION_PREFIX) + len(name) <= longest:
         return [f"{PARTITION_PREFIX}{name}"]
     *folders, last = (name[at : at + _PART] for at in range(0, len(name), _PART))
-    return [*(f"{PARTITION_PREFIX}{each}{_GOES_ON}" for each in folders), f"{PARTITION_PREFIX}{last}"]
+    return [*(f"{PARTITION_PREFIX}{folder}{_GOES_ON}" for folder in folders), f"{PARTITION_PREFIX}{last}"]
 
 
 def slot_of_file(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ...], str] | None:
     """The asset's path and the partition of a file below a root; None for any other file."""
-    ending = next((each for each in endings if below.name.endswith(f".{each}")), None)
+    ending = next((ending for ending in endings if below.name.endswith(f".{ending}")), None)
     if ending is None:
         return None
     parts = (*below.parts[:-1], below.name.removesuffix(f".{ending}"))
@@ -69,6 +69,6 @@ def named_after(path: Path, folder: str, ending: str = "") -> list[Path]:
     """
     wanted = re.compile(rf"{re.escape(short_name(path))}\.[0-9a-f]{{{NUMBER_DIGITS}}}{re.escape(ending)}")
     try:
-        return sorted(each for each in (path.parent / folder).iterdir() if wanted.fullmatch(each.name))
+        return sorted(file for file in (path.parent / folder).iterdir() if wanted.fullmatch(file.name))
     except (FileNotFoundError, NotADirectoryError):
         return []

@@ -118,9 +118,9 @@ def take_rights(file: Path, like: Path, least: int = 0) -> None:
 def take_group(file: Path, folder: Path) -> None:
     """Give a new file the group of a folder whose files belong to its group (`chmod g+s`)."""
     with contextlib.suppress(OSError):
-        found = folder.stat()
-        if found.st_mode & stat.S_ISGID:
-            os.chown(file, -1, found.st_gid)
+        status = folder.stat()
+        if status.st_mode & stat.S_ISGID:
+            os.chown(file, -1, status.st_gid)
 
 
 def make_private(folder: Path) -> None:

@@ -104,8 +104,8 @@ def under_salt(file: F, salt: bytes) -> F:
 def opened_large(path: Path) -> OpenFile | None:
     """Open a large file. Returns None if it cannot be opened, is not a regular file, or is not large."""
     with contextlib.suppress(OSError):
-        found = path.stat(follow_symlinks=False)
-        if stat.S_ISREG(found.st_mode) and found.st_size >= LARGE_FILE_BYTES:
+        status = path.stat(follow_symlinks=False)
+        if stat.S_ISREG(status.st_mode) and status.st_size >= LARGE_FILE_BYTES:
             return OpenFile(path)
     return None
 

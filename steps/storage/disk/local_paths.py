@@ -81,7 +81,7 @@ def require_room(path: Path) -> None:
             raise ConfigError(
                 f"{place} is a device or a pipe, and would be replaced by a file: name another place"
             )
-    folder = next(each for each in path.absolute().parents if os.path.isdir(each))  # noqa: PTH112  # raises nothing
+    folder = next(parent for parent in path.absolute().parents if os.path.isdir(parent))  # noqa: PTH112  # raises nothing
     if not os.access(folder, os.W_OK | os.X_OK):
         raise ConfigError(
             f"{path} cannot be written: a new version is put beside the file before it replaces it, and this user may"

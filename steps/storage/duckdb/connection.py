@@ -97,7 +97,7 @@ def opened(
     path = path.absolute()
     with _turn(path, busy_max_s), translated(path):
         modes = GROUP if group else PRIVATE
-        connection = _connected(duckdb, path, deadline, busy_max_s, modes, writes=writes)
+        connection = _connect_when_free(duckdb, path, deadline, busy_max_s, modes, writes=writes)
         try:
             yield connection
         finally:
@@ -146,7 +146,7 @@ def transaction(connection: Connection) -> Generator[None]:
     connection.execute("COMMIT")
 
 
-def _connected(
+def _connect_when_free(
     duckdb: Any, path: Path, deadline: float, busy_max_s: float, modes: Modes, *, writes: bool
 ) -> Connection:
     pause = _PAUSE_S

@@ -76,11 +76,11 @@ def _add_tables(
             placed.add(entry.name)
         else:
             staged[entry.name] = slot
-        if (made := generation_of(entry.sidecar)) is None:
+        if (generation := generation_of(entry.sidecar)) is None:
             continue
-        for version in old.get((made.asset, made.partition), ()):
+        for version in old.get((generation.asset, generation.partition), ()):
             version.slot, tables = slot, version.tables.setdefault(database, [])
-            if made.number == version.version.generation:
+            if generation.number == version.version.generation:
                 tables += existing & {entry.name}
     unfinished = {slot for name, slot in staged.items() if name not in placed}
     for version in (version for of_partition in old.values() for version in of_partition):

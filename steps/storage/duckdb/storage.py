@@ -278,9 +278,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         now_ms = _now_ms()
         with self._changed() as change:
             if slot.path not in change.placed:
-                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, made=True)
+                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, exist=True)
                 change.placed.add(slot.path)
-            name, digest = _written(change.connection, prepared)
+            name, digest = _write_table(change.connection, prepared)
             duckdb_versions.add_staged(change.connection, slot, name, digest.digest, now_ms)
         return StagedTable(slot, name, digest)
 
@@ -326,19 +326,19 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def _put_in_place(self, change: _Change, slot: Slot, name: str, sidecar: bytes) -> bool:
         """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
-        made = generation_of(sidecar)
-        versions = versions_of(change.connection, slot, vouched=False)
-        last = max((each.number for each in versions), default=0)
-        if [each.number for each in versions if each.name == name] != [0] or (made and made.number <= last):
+        new = generation_of(sidecar)
+        versions = versions_of(change.connection, slot, sidecars=False)
+        last = max((entry.number for entry in versions), default=0)
+        if [entry.number for entry in versions if entry.name == name] != [0] or (new and new.number <= last):
             # The version may be in place already, or a later one may be. The sidecars of the other versions tell.
             versions = versions_of(change.connection, slot)
-        if any(each.number and (each.name, each.sidecar) == (name, sidecar) for each in versions):
+        if any(entry.number and (entry.name, entry.sidecar) == (name, sidecar) for entry in versions):
             return True
-        found = next((each for each in versions if each.name == name and not each.number), None)
-        if found is None:
-            there = (generation_of(each.sidecar) for each in versions if each.number)
-            return made is not None and any(each and (each == made or each.follows(made)) for each in there)
-        numbered, version = [each for each in versions if each.number], replace(found, sidecar=sidecar)
+        staged = next((entry for entry in versions if entry.name == name and not entry.number), None)
+        if staged is None:
+            placed = (generation_of(entry.sidecar) for entry in versions if entry.number)
+            return new is not None and any(old and (old == new or old.follows(new)) for old in placed)
+        numbered, version = [entry for entry in versions if entry.number], replace(staged, sidecar=sidecar)
         duckdb_versions.put_in_place(change.connection, slot, numbered, version, self.versions, _now_ms())
         change.moved[slot.path] = slot
         return True
@@ -347,7 +347,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         if not self.path.exists():
             return False
         with self._opened(writes=True) as connection:
-            versions = [each for each in _versions(connection, slot) if each.number]
+            versions = [version for version in _versions(connection, slot) if version.number]
             later_first = versions[::-1]
             # Several versions can have the same rows: prefer one that was not rolled back.
             for version in sorted(later_first, key=lambda version: version.rolled_back):
@@ -357,7 +357,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 kept = self._readable(connection, version)
                 if kept is None or kept.digest.digest != digest:
                     continue
-                if version is not _counting(versions):
+                if version is not _current_among(versions):
                     with transaction(connection):
                         duckdb_versions.put_back(connection, slot, version, self.versions)
                 return True
@@ -386,9 +386,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             raise FileMissingError(
                 f"there is no version of {words} yet, in {self.path}: materialize it, or wait until its step has"
             )
-        return self._found(kept)
+        return self._stored_version(kept)
 
-    def _found(self, kept: KeptTable) -> StoredVersion[KeptTable]:
+    def _stored_version(self, kept: KeptTable) -> StoredVersion[KeptTable]:
         digest, where = kept.digest, f"{kept.version.name} in {self.path}"
         return StoredVersion(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
 
@@ -404,10 +404,10 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         if not self.path.exists():
             return None
         with self._opened(writes=False) as connection:
-            found = _current(connection, slot, self.path.parent)
+            kept = _read_current(connection, slot, self.path.parent)
             if self.ahead is not None:
                 self._read_ahead(connection, self.ahead, slot)
-            return found
+            return kept
 
     def _read_ahead(self, connection: Connection, ahead: _Ahead, after: Slot) -> None:
         if after in ahead.wanted:
@@ -417,12 +417,12 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             slot = ahead.wanted.pop(0)
             try:
                 with translated(self.path):
-                    found = _current(connection, slot, self.path.parent)
+                    kept = _read_current(connection, slot, self.path.parent)
             except (FileError, UnwritableError):
                 # The error is raised again when this slot itself is read.
                 return
-            ahead.read[slot] = found
-            size += found.digest.size if found is not None else 0
+            ahead.read[slot] = kept
+            size += kept.digest.size if kept is not None else 0
 
     def unfinished(self, slot: Slot) -> Iterator[StoredVersion[KeptTable]]:
         """Small versions are read together, because opening the database takes longer than reading them.
@@ -431,22 +431,22 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         """
         left: list[Version] | None = None
         while self.path.exists() and left != []:
-            found, size = list[KeptTable](), 0
+            tables, size = list[KeptTable](), 0
             with self._opened(writes=False) as connection:
-                staged = _staged(_versions(connection, slot))
-                left = staged[-NEXT_MAX:] if left is None else [each for each in left if each in staged]
+                staged = _only_staged(_versions(connection, slot))
+                left = staged[-NEXT_MAX:] if left is None else [entry for entry in left if entry in staged]
                 while left and size < TOGETHER_BYTES:
                     kept = self._readable(connection, left.pop(0))
                     if kept is not None:
-                        found.append(kept)
+                        tables.append(kept)
                         size += kept.digest.size
-            yield from map(self._found, found)
+            yield from map(self._stored_version, tables)
 
     def _readable(self, connection: Connection, version: Version) -> KeptTable | None:
         """Read a version. Returns None if it cannot be read."""
         try:
             with translated(self.path):
-                return _kept(connection, version, None)
+                return _read_version(connection, version, None)
         except (FileError, UnwritableError):
             return None
 
@@ -490,7 +490,7 @@ def _digest_of(table: Table | Batches) -> TableDigest:
     return duckdb_large.digest_of(table) if isinstance(table, Batches) else table_digest(table)
 
 
-def _written(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
+def _write_table(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
     """Write the rows of a new version. Returns the name of its table, and its digest."""
     from comity.steps.tables.batches import Batches
 
@@ -508,12 +508,12 @@ def _versions(connection: Connection, slot: Slot) -> list[Version]:
     return versions_of(connection, slot) if duckdb_versions.are_here(connection) else []
 
 
-def _current(connection: Connection, slot: Slot, folder: Path) -> KeptTable | None:
-    version = _counting(_versions(connection, slot))
-    return _kept(connection, version, folder) if version is not None else None
+def _read_current(connection: Connection, slot: Slot, folder: Path) -> KeptTable | None:
+    version = _current_among(_versions(connection, slot))
+    return _read_version(connection, version, folder) if version is not None else None
 
 
-def _kept(connection: Connection, version: Version, folder: Path | None) -> KeptTable:
+def _read_version(connection: Connection, version: Version, folder: Path | None) -> KeptTable:
     """Read a version. Without a folder for the copy, only the digest of a large version is read."""
     from comity.steps.tables.digest import table_digest
 
@@ -525,15 +525,15 @@ def _kept(connection: Connection, version: Version, folder: Path | None) -> Kept
     return KeptTable(version, table, table_digest(table), types)
 
 
-def _counting(versions: list[Version]) -> Version | None:
+def _current_among(versions: list[Version]) -> Version | None:
     """The current one of all versions of a slot."""
-    return next((each for each in reversed(versions) if each.number and not each.rolled_back), None)
+    return next((entry for entry in reversed(versions) if entry.number and not entry.rolled_back), None)
 
 
-def _staged(versions: list[Version]) -> list[Version]:
+def _only_staged(versions: list[Version]) -> list[Version]:
     """Those of all versions of a slot that are staged and not in place."""
-    placed = {each.name for each in versions if each.number}
-    return [each for each in versions if each.name not in placed]
+    placed = {version.name for version in versions if version.number}
+    return [version for version in versions if version.name not in placed]
 
 
 def _verified(

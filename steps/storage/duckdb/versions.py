@@ -145,13 +145,13 @@ def are_here(connection: Connection) -> bool:
     Raises:
         FileError: a newer program has made them.
     """
-    found = asked(
+    count = asked(
         connection,
         "SELECT count(*) FROM duckdb_tables() WHERE database_name = current_database()"
         " AND schema_name = ? AND table_name IN ('form', 'versions')",
         OWN_SCHEMA,
     )
-    if found != [(2,)]:
+    if count != [(2,)]:
         return False
     form = asked(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
     if form != [(FORM,)]:
@@ -173,20 +173,20 @@ def make(connection: Connection) -> None:
     connection.execute(f"INSERT INTO {OWN_SCHEMA}.form VALUES (?)", [FORM])  # noqa: S608  # our own name
 
 
-def versions_of(connection: Connection, slot: Slot, *, vouched: bool = True) -> list[Version]:
+def versions_of(connection: Connection, slot: Slot, *, sidecars: bool = True) -> list[Version]:
     """All versions of a slot: first the staged versions, the oldest first, then the others by number.
 
     The tables for versions have to exist (`are_here`, `make`).
 
     Args:
-        vouched: whether the sidecars are read. DuckDB then reads the sidecars of all other slots, too.
+        sidecars: whether the sidecars are read. DuckDB then reads the sidecars of all other slots, too.
 
     Raises:
         FileError: the table has a row that this program did not write.
     """
     rows = asked(
         connection,
-        f"SELECT {_COLUMNS}, {_SIDECAR if vouched else _NO_SIDECAR} FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own names
+        f"SELECT {_COLUMNS}, {_SIDECAR if sidecars else _NO_SIDECAR} FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own names
         " WHERE asset = ? AND partition = ? ORDER BY number, staged_at, name",
         slot.name,
         slot.partition,
@@ -208,34 +208,34 @@ def every_entry(connection: Connection) -> Iterator[Version]:
 
 def staged_partitions(connection: Connection, asset: str) -> set[str]:
     """The partitions of an asset that have staged versions which are not in place."""
-    found = asked(
+    rows = asked(
         connection,
         f"SELECT partition FROM {OWN_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
         asset,
     )
-    return {str(partition) for (partition,) in found}
+    return {str(partition) for (partition,) in rows}
 
 
-def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, made: bool = False) -> None:
+def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, exist: bool = False) -> None:
     """Check that an asset can be shown under its name.
 
     Args:
         staged_after_ms: assets with versions staged since this time count as well, because these may be promoted.
-        made: whether the tables for versions are known to exist.
+        exist: whether the tables for versions are known to exist.
 
     Raises:
         ConfigError: another asset has that name, or a table or view that Comity did not make.
     """
     shown = shown_as(slot.path)
     promoted: dict[str, bool] = {}
-    if made or are_here(connection):
-        found = asked(
+    if exist or are_here(connection):
+        rows = asked(
             connection,
             f"SELECT asset, max(number) > 0 FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
             " WHERE number > 0 OR staged_at >= ? GROUP BY asset",
             staged_after_ms,
         )
-        promoted = {str(asset): bool(is_promoted) for asset, is_promoted in found}
+        promoted = {str(asset): bool(is_promoted) for asset, is_promoted in rows}
     for other in sorted(promoted.keys() - {slot.name}):
         if shown_as(other.split("/")).folded == shown.folded:
             raise ConfigError(
@@ -251,14 +251,14 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, m
 
 def _is_taken(connection: Connection, shown: AssetView, *, by_views: bool) -> bool:
     """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
-    things = asked(
+    names = asked(
         connection,
         "SELECT schema_name, table_name FROM duckdb_tables() WHERE database_name = current_database()"
         " UNION ALL SELECT schema_name, view_name FROM duckdb_views()"
         " WHERE database_name = current_database() AND NOT internal AND ?",
         by_views,
     )
-    return any(AssetView(str(schema), str(name)).folded == shown.folded for schema, name in things)
+    return any(AssetView(str(schema), str(name)).folded == shown.folded for schema, name in names)
 
 
 def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
@@ -280,14 +280,14 @@ def keep_types(connection: Connection, name: str, types: str) -> None:
 
 def types_of(connection: Connection, name: str) -> str:
     """The text that was kept with the table of a version."""
-    found = asked(
+    rows = asked(
         connection,
         "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
         " AND table_name = ?",
         VERSIONS_SCHEMA,
         name,
     )
-    return str(found[0][0] or "") if found else ""
+    return str(rows[0][0] or "") if rows else ""
 
 
 def add_staged(connection: Connection, slot: Slot, name: str, digest: str, now_ms: int) -> None:
@@ -325,12 +325,12 @@ def put_in_place(
     Args:
         versions: the numbered versions of the slot.
     """
-    made = generation_of(version.sidecar)
+    staged = generation_of(version.sidecar)
     newest = generation_of(versions[-1].sidecar) if versions else None
-    number, rolled_back = number_after(versions[-1].number if versions else 0, made), False
-    if made is not None and newest is not None and (newest == made or newest.follows(made)):
-        number = made.number
-        for same in (each for each in versions if generation_of(each.sidecar) == made):
+    number, rolled_back = number_after(versions[-1].number if versions else 0, staged), False
+    if staged is not None and newest is not None and (newest == staged or newest.follows(staged)):
+        number = staged.number
+        for same in (entry for entry in versions if generation_of(entry.sidecar) == staged):
             # The same version is already there, and somebody may have changed its rows since.
             number, rolled_back = same.number, same.rolled_back
             take_away(connection, same.name, same.number)
@@ -340,7 +340,7 @@ def put_in_place(
         [number, rolled_back, version.sidecar, now_ms, version.name],
     )
     if versions:
-        _forget(connection, slot, kept)
+        _delete_oldest(connection, slot, kept)
 
 
 def put_back(connection: Connection, slot: Slot, version: Version, kept: int) -> None:
@@ -350,14 +350,14 @@ def put_back(connection: Connection, slot: Slot, version: Version, kept: int) ->
         [version.number, slot.name, slot.partition, version.number],
     )
     show(connection, slot)
-    _forget(connection, slot, kept)
+    _delete_oldest(connection, slot, kept)
 
 
-def _forget(connection: Connection, slot: Slot, kept: int) -> None:
+def _delete_oldest(connection: Connection, slot: Slot, kept: int) -> None:
     """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
-    versions = [each for each in versions_of(connection, slot, vouched=False) if each.number]
-    before = [each for each in versions if not each.rolled_back][:-1]
-    for some in (before, [each for each in versions if each.rolled_back]):
+    versions = [entry for entry in versions_of(connection, slot, sidecars=False) if entry.number]
+    before = [entry for entry in versions if not entry.rolled_back][:-1]
+    for some in (before, [entry for entry in versions if entry.rolled_back]):
         for version in some[: max(0, len(some) - kept)]:
             # It is also still staged if its writer was killed and another process has put it in place.
             for number in (version.number, 0):
@@ -394,10 +394,10 @@ def show(connection: Connection, slot: Slot) -> None:
         # readers except users of the view. The next write reports the conflict.
         return
     connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted(shown.schema)}")
-    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_selection(connection, slot)}")
+    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_view_query(connection, slot)}")
 
 
-def _selection(connection: Connection, slot: Slot) -> str:
+def _view_query(connection: Connection, slot: Slot) -> str:
     counted = asked(
         connection,
         f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
@@ -412,11 +412,11 @@ def _selection(connection: Connection, slot: Slot) -> str:
     )
     names = [str(name) for _, name in counted]
     if not names:
-        return _says(f"the rows of {slot.name} are gone: materialize it again")
+        return _error_query(f"the rows of {slot.name} are gone: materialize it again")
     if not slot.partition:
         return f"SELECT * FROM {table_of(names[0])}"  # noqa: S608  # a quoted name
     if len(names) > PARTITIONS_SHOWN:
-        return _says(
+        return _error_query(
             f"{slot.name} has more than {PARTITIONS_SHOWN} partitions: comity.versions names the table of each"
         )
     differs = asked(
@@ -428,7 +428,7 @@ def _selection(connection: Connection, slot: Slot) -> str:
         names,
     )
     if differs:
-        return _says(
+        return _error_query(
             f"partitions of {slot.name} differ in the type of {differs[0][0]}: comity.versions names the table of each"
         )
     return " UNION ALL BY NAME ".join(
@@ -437,6 +437,6 @@ def _selection(connection: Connection, slot: Slot) -> str:
     )
 
 
-def _says(words: str) -> str:
+def _error_query(words: str) -> str:
     """The query of a view that cannot be read, and that raises an error with these words."""
     return f"SELECT error({literal(words)}) AS {PARTITION_COLUMN}"

@@ -91,8 +91,8 @@ class BucketExchange:
             # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
             with contextlib.suppress(Exception):
                 before = digest_in(_fetched(files, pointer) or b"")
-                old = {each.rpartition("/")[2] for each, _ in _listed(files, folder)} - {before, digest}
-            _send(files, f"{folder}/{digest}", data)
+                old = {path.rpartition("/")[2] for path, _ in _listed(files, folder)} - {before, digest}
+            _upload(files, f"{folder}/{digest}", data)
             files.pipe_file(pointer, sidecar)
             with contextlib.suppress(Exception):
                 for old_digest in filter(_DIGEST.fullmatch, sorted(old)):
@@ -224,7 +224,7 @@ class BucketExchange:
             files, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
         except ImportError as exc:
             raise ConfigError(
-                f"{self.address} needs a package that is missing ({self._hidden(exc)}). Install the package of this"
+                f"{self.address} needs a package that is missing ({self._redacted(exc)}). Install the package of this"
                 " kind of store, such as s3fs, and the extra from where Comity was installed:"
                 " pip install '/path/to/comity[buckets]'"
             ) from None
@@ -238,12 +238,12 @@ class BucketExchange:
         except (FileError, ConfigError):
             raise
         except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
-            problem = f"{what}: {type(exc).__name__}: {self._hidden(exc)}"
+            problem = f"{what}: {type(exc).__name__}: {self._redacted(exc)}"
             if _is_outage(exc):
                 raise BucketUnavailableError(problem) from None
             raise FileError(f"{problem.rstrip('.')}. {remedy}" if remedy else problem) from None
 
-    def _hidden(self, exc: Exception) -> str:
+    def _redacted(self, exc: Exception) -> str:
         """The text of an exception without the values of the options, one of which may be a key."""
         text = str(exc)
         for value in sorted(set(_texts(self.options)) - _endpoints(self.options), key=len, reverse=True):
@@ -290,7 +290,7 @@ def _texts(value: object) -> Iterator[str]:
             yield from _texts(entry)
 
 
-def _send(files: Any, path: str, data: bytes | WriteContent) -> None:
+def _upload(files: Any, path: str, data: bytes | WriteContent) -> None:
     """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
     file = files.open(path, "wb", block_size=PIECE_BYTES)
     try:
@@ -353,8 +353,8 @@ def _listed(files: Any, folder: str) -> list[tuple[str, bool]]:
     name a folder twice.
     """
     try:
-        found = files.ls(folder, detail=True)
+        entries = files.ls(folder, detail=True)
     except FileNotFoundError:
         return []
-    listed = {(str(each["name"]).rstrip("/"), each["type"] == "directory") for each in found}
-    return sorted(each for each in listed if each[0].startswith(f"{folder}/"))
+    listed = {(str(entry["name"]).rstrip("/"), entry["type"] == "directory") for entry in entries}
+    return sorted(entry for entry in listed if entry[0].startswith(f"{folder}/"))

@@ -40,8 +40,8 @@ def delete_copies(
         # The record says that no copy is left anywhere.
         if shared.locations.keys() >= set(old_version.copied_to):
             client.deleted(DeletionForm(old_version.actuation, "exchange", deleted[old_version]))
-    if unseen := sorted({member for each in old for member in each.copied_to} - shared.locations.keys()):
-        whom = ", ".join("all partners" if each == EVERYBODY else each for each in unseen)
+    if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
+        whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
         raise FileError(
             f"{old[0].asset} is out of date, and `exchange` lacks the location of its copy for {whom}: call"
             " copy_approved once on a comity.Files with all locations that it was copied to, and without `publish`"
@@ -80,18 +80,18 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 
 def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:
     """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
-    made = made_in(exchange.sidecar(name) or b"")
-    slot = (made[1].asset, made[1].partition, made[1].generation) if made is not None else None
-    current = next((each for each in old if (each.asset, each.partition, each.generation) == slot), None)
+    record = made_in(exchange.sidecar(name) or b"")
+    slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
+    current = next((copy for copy in old if (copy.asset, copy.partition, copy.generation) == slot), None)
     if isinstance(exchange, BucketExchange):
         # A new version may have the same bytes.
-        kept = made[1].content.digest.hex() if made is not None and current is None else ""
-        versions = {each.digest: each for each in (*old, *filter(None, [current])) if each.digest != kept}
+        kept = record[1].content.digest.hex() if record is not None and current is None else ""
+        versions = {copy.digest: copy for copy in (*old, *filter(None, [current])) if copy.digest != kept}
         yield from map(
             versions.__getitem__, exchange.delete(name, versions, with_sidecar=current is not None)
         )
     elif isinstance(exchange, FolderExchange):
-        if made is None and exchange.has(name):
+        if record is None and exchange.has(name):
             raise FileError(
                 f"{exchange.where(name)} may be out of date, and has no sidecar that tells: delete it"
             )

@@ -125,7 +125,7 @@ def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | 
         if there is not None and there.follows(generation_of(sidecar)):
             yield None
         else:
-            yield _large(own, sidecar) if data is None else data
+            yield _large_content(own, sidecar) if data is None else data
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def copying_alone(own: Path) -> Generator[None]:
         raise FileError(f"{own} cannot be copied: {exc.strerror}") from exc
 
 
-def _large(own: Path, sidecar: bytes) -> WriteContent | None:
+def _large_content(own: Path, sidecar: bytes) -> WriteContent | None:
     """Writes a copy of the large file in a place; None if another version is there.
 
     Raises:
@@ -199,12 +199,12 @@ class FolderExchange:
         if file is None:
             return None
         beside = self.sidecar(name) or b""
-        if digest_in(beside) not in (None, _with(file, beside).digest):
+        if digest_in(beside) not in (None, _salted(file, beside).digest):
             fitting = (
-                new for new in _all_coming(path, file.digest) if digest_in(new) == _with(file, new).digest
+                new for new in _all_coming(path, file.digest) if digest_in(new) == _salted(file, new).digest
             )
             beside = next(fitting, beside)
-        return _with(file, beside), beside
+        return _salted(file, beside), beside
 
     def names(self) -> Iterator[str]:
         return copies_among(self._files(), self.address)
@@ -235,7 +235,7 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
         log.warning("%s holds more than %d files and folders; the others are left out", address, LISTED_MAX)
 
 
-def _with(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:
+def _salted(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:
     """A copy with the digest that it has beside a sidecar."""
     return under_salt(file, salt_in(sidecar)) if isinstance(file, ReadFile) else file
 

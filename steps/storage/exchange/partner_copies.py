@@ -129,10 +129,10 @@ class PartnerCopies:
         Raises:
             CopyFailedError: a location refuses. The copy is due.
         """
-        local = all(isinstance(each, FolderExchange) for each in self.shared.locations.values())
+        local = all(isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values())
         if not local:
             self._note(b"")
-        given: WildcardCopy | None = None
+        wildcard: WildcardCopy | None = None
         refused: list[TermForm] = []
         old: set[OldVersion] = set()
         # A file is copied from its place only while it has this sidecar.
@@ -146,7 +146,7 @@ class PartnerCopies:
                 beside, lacking = self._released(client, actuation, member, sealed=is_sealed, old=old)
                 refused += lacking
                 if not lacking:
-                    given = given or self._tell_published(client, actuation, exchange)
+                    wildcard = wildcard or self._tell_published(client, actuation, exchange)
                     salt = b"" if is_sealed else salt_in(sidecar)
                     self._write(exchange, content, with_salt(beside or sidecar, salt))
                     self._note_result(member, actuation)
@@ -156,7 +156,7 @@ class PartnerCopies:
                 delete_copies(client, self.shared, [self.name], self.own, list(old))
         except (FileError, NodeError) as exc:
             log.warning("a copy of %s that is out of date may be left: %s", self.asset, exc)
-        return CopyOutcome(given, refused)
+        return CopyOutcome(wildcard, refused)
 
     def note_due(self) -> None:
         """Have the next read of the asset make its copies again."""
@@ -168,10 +168,10 @@ class PartnerCopies:
         Raises:
             FileError: the disk or a location refuses.
         """
-        made, refused = False, list[TermForm]()
+        copied, refused = False, list[TermForm]()
         for member, exchange in self.shared.locations.items():
             for actuation, digest in (
-                (each.version, each.digest) for each in kept.approved if each.to == member
+                (approval.version, approval.digest) for approval in kept.approved if approval.to == member
             ):
                 if holds(self._result_note(member), actuation.encode()):
                     break
@@ -189,13 +189,13 @@ class PartnerCopies:
                             self._tell_published(client, actuation, exchange)
                             self._write(exchange, file.content, with_salt(sidecar, file.salt))
                             self._note_result(member, actuation)
-                            made = True
+                            copied = True
                             break
                 refused += lacking
-        if self._results() != set(kept.digests):
+        if self._result_digests() != set(kept.digests):
             # The list may be older than a version that a step has just kept, so the node is asked again.
             self._released(client, kept.version, next(iter(self.shared.locations)), copying=False)
-        return made, refused
+        return copied, refused
 
     def _released(
         self,
@@ -212,25 +212,25 @@ class PartnerCopies:
         Args:
             old: gets the version before, if its copy is to be deleted.
         """
-        before = self._results()
-        said = _answer(client, ReleaseForm(actuation, member, copying, sealed))
-        if said.old is not None and old is not None:
-            old.add(said.old)
-        if said.kept is not None:
+        before = self._result_digests()
+        answer = _ask_release(client, ReleaseForm(actuation, member, copying, sealed))
+        if answer.old is not None and old is not None:
+            old.add(answer.old)
+        if answer.kept is not None:
             # The key of the newest file lasts longest, so a sealed one replaces a result with the same plaintext.
             newest = sealed_at(self.own)
-            for digest in set(said.kept) - (before - {newest.digest if newest else ""}):
+            for digest in set(answer.kept) - (before - {newest.digest if newest else ""}):
                 self._folder().keep_result(self.own, digest)
-            for digest in before.difference(said.kept):
+            for digest in before.difference(answer.kept):
                 with contextlib.suppress(OSError):
                     take_away(results_folder(self.own) / digest)
-        if said.allowed:
-            return decoded_sidecar(said.sidecar), ()
-        return b"", said.causes or [TermForm("copy_undecided", {"member": member})]
+        if answer.allowed:
+            return decoded_sidecar(answer.sidecar), ()
+        return b"", answer.causes or [TermForm("copy_undecided", {"member": member})]
 
-    def _results(self) -> set[str]:
+    def _result_digests(self) -> set[str]:
         """The digests of the versions that are kept as results."""
-        return {each.name for each in results_folder(self.own).glob("[0-9a-f]" * 64)}
+        return {file.name for file in results_folder(self.own).glob("[0-9a-f]" * 64)}
 
     def _result_note(self, member: str) -> Path:
         return results_folder(self.own) / f"{quote(member, safe='')}{_NOTE_ENDING}"
@@ -247,7 +247,7 @@ class PartnerCopies:
         try:
             self.shared.locations[member].require_reachable(self.name)
         except FileError as exc:
-            if _answer(client, ReleaseForm(actuation, member)).allowed:
+            if _ask_release(client, ReleaseForm(actuation, member)).allowed:
                 raise self._failed(exc) from exc
 
     def _write(self, exchange: Exchange, content: bytes | WriteContent, sidecar: bytes) -> None:
@@ -274,7 +274,7 @@ class PartnerCopies:
         for exchange in self.shared.locations.values():
             if isinstance(exchange, FolderExchange):
                 there = exchange.sidecar(self.name)
-                if _vouched(there) != _vouched(sidecar) and (
+                if _actuation_id(there) != _actuation_id(sidecar) and (
                     there is not None or recovered or exchange.has(self.name)
                 ):
                     return True
@@ -311,10 +311,10 @@ def published_by(patterns: Sequence[str], name: str) -> str | None:
     """The entry of `publish` that matches an asset's path: the name itself if it is listed. None if nothing matches."""
     if name in patterns:
         return name
-    return next((each for each in patterns if pattern_matches(f"*/{each}", f"*/{name}")), None)
+    return next((pattern for pattern in patterns if pattern_matches(f"*/{pattern}", f"*/{name}")), None)
 
 
-def _answer(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
+def _ask_release(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
     """Whether a member may get a copy of a version. Without an answer it may not."""
     member = form.member
     try:
@@ -329,7 +329,7 @@ def _answer(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
         return ReleaseAnswer(False, causes=[TermForm("copy_undecided", {"member": member}, message=message)])
 
 
-def _vouched(sidecar: bytes | None) -> bytes | None:
+def _actuation_id(sidecar: bytes | None) -> bytes | None:
     """The actuation that a sidecar points at; None if there is none. Bytes that are no sidecar stand for themselves."""
     try:
         return decode_sidecar(sidecar or b"").actuation

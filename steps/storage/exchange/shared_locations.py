@@ -45,11 +45,11 @@ class SharedLocations:
         Raises:
             ConfigError: there is none.
         """
-        found = self.locations.get(member) or self.locations.get(EVERYBODY)
-        if found is None:
+        exchange = self.locations.get(member) or self.locations.get(EVERYBODY)
+        if exchange is None:
             known = f" with {member}: add it to `exchange`" if self.locations else ": give one in `exchange`"
             raise ConfigError(f"the IO manager has no location that is shared{known}")
-        return found
+        return exchange
 
 
 def location(setting: str, value: object) -> str:
@@ -114,18 +114,18 @@ def shared_locations(
     Raises:
         ConfigError: a location or a member is wrong.
     """
-    found = _resolved(value)
-    of_each: Mapping[Any, Any] = found if isinstance(found, Mapping) else {EVERYBODY: found} if found else {}  # pyright: ignore[reportUnknownVariableType]
-    given: Any = _resolved(options or {})
+    plain = _resolved(value)
+    places: Mapping[Any, Any] = plain if isinstance(plain, Mapping) else {EVERYBODY: plain} if plain else {}  # pyright: ignore[reportUnknownVariableType]
+    all_options: Any = _resolved(options or {})
     locations: dict[str, Exchange] = {}
-    for member, named in of_each.items():
+    for member, named in places.items():
         if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
             raise ConfigError(
                 f"{setting}: {member!r} is not a member: write {{'clinic-south.example': 's3://...'}}"
             )
         where = location(setting, named)
         if "://" in where:
-            locations[member] = BucketExchange(where, _options_for(where, given))
+            locations[member] = BucketExchange(where, _options_for(where, all_options))
         else:
             locations[member] = FolderExchange(folder(where))
     return SharedLocations(locations)
@@ -152,7 +152,7 @@ def _resolved(value: Any) -> Any:
     entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
     if set(entries) == {"env"}:
         return _variable(str(entries["env"]))
-    return {name: _resolved(each) for name, each in entries.items()}
+    return {name: _resolved(entry) for name, entry in entries.items()}
 
 
 def _variable(name: str) -> str:

@@ -41,7 +41,7 @@ class OldFiles:
     doubt: str = ""
 
     def places(self) -> list[str]:
-        return [str(each) for each in (*self.paths, *self.results)]
+        return [str(path) for path in (*self.paths, *self.results)]
 
     def delete(self, client: NodeClient) -> int:
         """Delete the files, and have their number recorded. The sidecars go last, so that a second try finds them.
@@ -104,12 +104,12 @@ def old_files(
             result = results_folder(path) / files.version.digest
             if result.is_file() and (*key_of(files.version)[:2], files.version.digest) not in waiting:
                 files.results.append(result)
-    return [each for slot in sorted(seen) for each in of_slot[slot]]
+    return [files for slot in sorted(seen) for files in of_slot[slot]]
 
 
 def _key_at(path: Path) -> Key | None:
-    made = actuation_beside(path)
-    return (made.asset, made.partition, made.generation) if made is not None else None
+    actuation = actuation_beside(path)
+    return (actuation.asset, actuation.partition, actuation.generation) if actuation is not None else None
 
 
 def _is_in_place(path: Path) -> bool:

@@ -69,7 +69,7 @@ class Sealer:
     secret: bytes = field(repr=False)
     done: SealingResult = field(default_factory=SealingResult)
 
-    def seal(self, place: str, told: OnProgress) -> SealingResult:
+    def seal(self, place: str, on_progress: OnProgress) -> SealingResult:
         """Seal a folder or a bucket.
 
         Raises:
@@ -81,38 +81,42 @@ class Sealer:
         names = (
             list(bucket.names())
             if bucket
-            else [str(each) for each in beside_sidecars(_folder(where), _BESIDE)]
+            else [str(path) for path in beside_sidecars(_folder(where), _BESIDE)]
         )
         for number, name in enumerate(names):
-            told("sealing", number, len(names))
-            with _noted(self.done):
-                self._copy(bucket, name) if bucket else self._slot(Path(name))
+            on_progress("sealing", number, len(names))
+            with _noting_problems(self.done):
+                self._copy(bucket, name) if bucket else self._seal_slot(Path(name))
         if bucket is None and self.done.changed + self.done.already:
-            with _noted(self.done):
+            with _noting_problems(self.done):
                 _require_no_values(Path(where))
         return self.done
 
     def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> Actuation | None:
         """A version among some of one partition that a policy seals; None if there is none."""
-        made = {decode_sidecar(each).actuation.hex(): said[1] for each in sidecars if (said := made_in(each))}
-        own = [version for version, body in made.items() if body.asset.startswith(f"{self.member}/")]
+        bodies = {
+            decode_sidecar(sidecar).actuation.hex(): record[1]
+            for sidecar in sidecars
+            if (record := made_in(sidecar))
+        }
+        own = [version for version, body in bodies.items() if body.asset.startswith(f"{self.member}/")]
         known = self.client.sealed_versions(own)
         if is_clear and own and known.unknown == own:
             raise FileError(f"{where} is in clear, and the node has no record of it: materialize it again")
-        return next((made[each] for each in known.versions), None)
+        return next((bodies[version] for version in known.versions), None)
 
-    def _slot(self, path: Path) -> None:
-        sidecars = [read_sidecar(each) or b"" for each in (path, *kept_versions(path))]
-        if (made := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
+    def _seal_slot(self, path: Path) -> None:
+        sidecars = [read_sidecar(file) or b"" for file in (path, *kept_versions(path))]
+        if (actuation := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
             return
         with alone_in(path.parent):
             recorded = actuation_beside(path)
             results = results_folder(path).glob("[0-9a-f]" * 64)
             for file in (path, *kept_versions(path), *results, *unfinished(path)):
-                with _noted(self.done):
-                    self._file(file, made, recorded if file == path else None)
+                with _noting_problems(self.done):
+                    self._file(file, actuation, recorded if file == path else None)
 
-    def _file(self, path: Path, made: Actuation, recorded: Actuation | None) -> None:
+    def _file(self, path: Path, actuation: Actuation, recorded: Actuation | None) -> None:
         if sealed_at(path) is not None:
             self.done.already += 1
         elif os.path.lexists(path):
@@ -122,7 +126,7 @@ class Sealer:
             if recorded is not None and recorded.content.digest.hex() != file.digest:
                 # It was changed, or written in audit mode. No key would be given for it.
                 raise FileError(f"{path} is in clear, and is not the recorded version: materialize it again")
-            _replace(path, before, _sealed(file, made, self.secret))
+            _replace(path, before, _sealed(file, actuation, self.secret))
             self.done.changed += 1
         else:
             return
@@ -130,16 +134,16 @@ class Sealer:
         AssetFolder(path.parent, shared=False).keep_salt(path, b"")
 
     def _copy(self, bucket: BucketExchange, name: str) -> None:
-        made = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
-        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if made is not None else None) or (None, b"")
+        actuation = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
+        file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if actuation is not None else None) or (None, b"")
         if isinstance(file, SealedFile):
             self.done.already += 1
             if salt_in(sidecar) and bucket.sidecar(name) == sidecar:
                 # A command was killed between the bytes and their sidecar.
                 bucket.write(name, file.content, with_salt(sidecar, b""))
             bucket.delete_earlier(name, file.digest, unless_first=MAGIC)
-        elif file is not None and made is not None:
-            sealed = _sealed(file, made, self.secret)
+        elif file is not None and actuation is not None:
+            sealed = _sealed(file, actuation, self.secret)
             if bucket.sidecar(name) != sidecar:
                 raise FileError(f"{bucket.where(name)} was replaced meanwhile: run the command again")
             # This also deletes the bytes of the version before.
@@ -149,7 +153,7 @@ class Sealer:
 
 
 @contextmanager
-def _noted(done: SealingResult) -> Generator[None]:
+def _noting_problems(done: SealingResult) -> Generator[None]:
     """A file that cannot be changed holds up no other."""
     try:
         yield
@@ -168,7 +172,7 @@ def _is_clear(path: Path, within: int = len(MAGIC)) -> bool:
 def _require_no_values(root: Path) -> None:
     """Raises: FileError: graphs have left values in clear. Nothing says of which assets these are."""
     folder = root / INTERMEDIATE_FOLDER
-    if folder.is_dir() and any(_is_clear(each, _PICKLE_BYTES) for each in files_below(folder)):
+    if folder.is_dir() and any(_is_clear(file, _PICKLE_BYTES) for file in files_below(folder)):
         raise FileError(
             f"{folder} has values of graphs in clear, maybe sealed data: delete it between two runs"
         )
@@ -180,9 +184,9 @@ def _folder(where: str) -> Path:
     return Path(where)
 
 
-def _sealed(file: ReadFile, made: Actuation, secret: bytes) -> bytes:
+def _sealed(file: ReadFile, actuation: Actuation, secret: bytes) -> bytes:
     """A file in its sealed form, which was opened once: it is about to replace the only plaintext."""
-    heading = Heading(made.asset, secret_id(secret) + bytes.fromhex(file.digest), made.partition)
+    heading = Heading(actuation.asset, secret_id(secret) + bytes.fromhex(file.digest), actuation.partition)
     sealed = io.BytesIO()
     sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
     again = sealed_in(file.path, sealed.getvalue())
@@ -208,17 +212,17 @@ def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
     AssetFolder(path.parent, shared=False).write(path, write, through=partial)
 
 
-def unseal(place: str, secrets: Mapping[bytes, bytes], told: OnProgress) -> SealingResult:
+def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: OnProgress) -> SealingResult:
     """Replace each sealed file below a folder by its plaintext. It needs no node, and no sidecar.
 
     Raises:
         ConfigError: there is no such folder.
     """
     done = SealingResult()
-    paths = [each for each in files_below(_folder(place)) if not each.name.endswith((".part", ".partial"))]
+    paths = [path for path in files_below(_folder(place)) if not path.name.endswith((".part", ".partial"))]
     for number, path in enumerate(paths):
-        told("unsealing", number, len(paths))
-        with _noted(done), alone_in(path.parent):
+        on_progress("unsealing", number, len(paths))
+        with _noting_problems(done), alone_in(path.parent):
             before = path.lstat()
             if (file := sealed_at(path)) is None:
                 continue

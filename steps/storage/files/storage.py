@@ -151,10 +151,10 @@ class StagedFile:
 def _state_of(path: Path) -> tuple[int, int, int]:
     """Raises: FileError: the file is gone."""
     try:
-        found = path.lstat()
+        status = path.lstat()
     except OSError as exc:
         raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
-    return found.st_ino, found.st_mtime_ns, found.st_size
+    return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,16 +182,16 @@ class FormattedFile:
     def found(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
         file, sidecar = self.file, with_salt(sidecar, self.file.salt)
-        found: StoredVersion[FormattedFile] = StoredVersion(
+        version: StoredVersion[FormattedFile] = StoredVersion(
             self, file.digest, file.size, where, sidecar, MEDIA_TYPES[self.form], salted=bool(file.salt)
         )
         if not isinstance(file, SealedFile):
-            return found
+            return version
 
         def opened(key: bytes) -> FormattedFile:
             return replace(self, opened=file.opened(key))
 
-        return replace(found, sealed=(file.heading, opened))
+        return replace(version, sealed=(file.heading, opened))
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,8 +242,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         large = opened_large(path) if self.form == "parquet" and self.in_parts else None
         if large is not None:
             whole = PreparedFile(b"", adopted=True, parts=copy_of(large))
-        elif (found := read_file(path)) is not None:
-            whole = PreparedFile(found.data, adopted=True)
+        elif (file := read_file(path)) is not None:
+            whole = PreparedFile(file.data, adopted=True)
         else:
             raise FileError(f"{path} is not there: a function that returns it has written it")
         try:
@@ -319,16 +319,16 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         self, path: Path, write: WriteContent, salt: bytes
     ) -> tuple[Path, WriterLock, LargeFile]:
         """Stage a large file. It is written and hashed once, at the same time."""
-        found: list[str] = []
+        digests: list[str] = []
 
         def hashed(file: BinaryIO) -> None:
             with HashingWriter(file) as hashing:
                 write(cast("BinaryIO", hashing))
-            found.append(hashing.digest)
+            digests.append(hashing.digest)
 
         beside, lock = self.place.stage(path, hashed, salt)
         try:
-            return beside, lock, LargeFile(beside, OpenFile(beside), salted(found[0], salt), salt)
+            return beside, lock, LargeFile(beside, OpenFile(beside), salted(digests[0], salt), salt)
         except OSError as exc:
             lock.release()
             raise FileError(f"{beside} cannot be read: {exc.strerror}") from exc
@@ -390,8 +390,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def put_back(self, slot: Slot, digest: str) -> bool:
         path = self.path(slot)
         self.place.finish(path)
-        found = read_own(path)
-        return (found is not None and found.digest == digest) or self.place.put_back(path, digest)
+        current = read_own(path)
+        return (current is not None and current.digest == digest) or self.place.put_back(path, digest)
 
     def discard(self, staged: StagedFile) -> None:
         take_away(staged.beside)
@@ -413,8 +413,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             raise FileMissingError(
                 f"there is no file of {words} yet, at {path}: materialize it, or wait until its step has"
             )
-        found = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
-        return replace(found, recovered=recovered)
+        version = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
+        return replace(version, recovered=recovered)
 
     def unfinished(self, slot: Slot) -> Iterator[StoredVersion[FormattedFile]]:
         for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
@@ -438,11 +438,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def _only_equals(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
-        made, seal = made_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
-        if made is None or seal == made[1].seal:
+        record, seal = made_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
+        if record is None or seal == record[1].seal:
             return False
         there = read_own(self.path(slot))
-        is_sealed_in_place = seal is not None and seal.endswith(made[1].content.digest)
+        is_sealed_in_place = seal is not None and seal.endswith(record[1].content.digest)
         return there is not None and there.digest == file.digest and not is_sealed_in_place
 
     def sweep(self, slot: Slot, staged: StoredVersion[FormattedFile]) -> None:

@@ -59,16 +59,16 @@ class PartnerInput:
         names = self.only or {
             form: name_of(self.name.split("/"), partition, form) for form in FORMATS.values()
         }
-        found = [
+        copies = [
             FormattedFile(read[0], form).found(self.exchange.where(name), read[1])
             for form, name in names.items()
             if (read := self.exchange.read(name, self.bytes_max)) is not None
         ]
-        if len(found) == 1:
-            return found[0]
+        if len(copies) == 1:
+            return copies[0]
         asset, where = words_of(self.name, partition), " and ".join(map(self.exchange.where, names.values()))
-        if found:
-            raise FileError(f"{len(found)} files for {asset} at {where}")
+        if copies:
+            raise FileError(f"{len(copies)} files for {asset} at {where}")
         raise FileMissingError(
             f"there is no file of {asset} yet, at {where}: materialize it, or wait until its writer has published it"
         )
@@ -234,8 +234,8 @@ class Files(Store):
             copies = self.copies(member, slot)
             try:
                 if copies is not None and copies.own.exists():
-                    made, refused = copies.make_approved(client, kept)
-                    copied += [slot.words()] * made
+                    is_copied, refused = copies.make_approved(client, kept)
+                    copied += [slot.words()] * is_copied
                     problems += [f"{slot.words()}: {cause.message}" for cause in refused]
             except FileError as exc:
                 problems.append(str(exc))
