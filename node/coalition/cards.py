@@ -38,10 +38,8 @@ class Card:
     """An organization with one node, as the other members need to know it. The file has the same keys in this order.
 
     Attributes:
-        member: the organization's domain.
-        namespaces: the domains in which it writes assets; its own is among them.
+        namespaces: the domains in which the organization writes assets; its own is among them.
         organization_key: the key that signs epochs and certificates.
-        node: the node's SPIFFE id.
         addresses: multiaddresses at which others reach the node. Empty if the node only dials others.
     """
 
@@ -72,12 +70,7 @@ def write_card(path: Path, card: Card) -> None:
 
 
 def read_card(path: Path) -> Card:
-    """Read a card.
-
-    Raises:
-        ConfigError: the file is missing or not TOML, a key is unknown or missing, or a value is not what it has
-            to be; the message names file, line and key.
-    """
+    """Raises: ConfigError: the file is missing or no valid card. The message names file, line and key."""
     return _card_in(read_toml(path, CARD_BYTES_MAX))
 
 
@@ -121,11 +114,7 @@ def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) ->
 
 
 def require_distinct(cards: list[Card]) -> None:
-    """Check that every card is of another organization.
-
-    Raises:
-        ConfigError: two cards are of the same organization.
-    """
+    """Raises: ConfigError: two cards are of the same organization."""
     seen: set[str] = set()
     for card in cards:
         if card.member in seen:

@@ -126,7 +126,6 @@ class CoalitionFile:
     """The contents of a `coalition.toml`.
 
     Attributes:
-        name: what people call the coalition.
         made: when the file was written, in whole seconds since 1970.
         members: members and candidates, in the order of their ids.
         records: governance records in the order of their ids, epochs among them.
@@ -288,11 +287,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
 
 
 def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[Key, str]:
-    """The problem that a member of the epoch record is not in the list of members, or is misspelt there.
-
-    Args:
-        others: the listed names that the epoch record does not have.
-    """
+    """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
     near = difflib.get_close_matches(member_id, others, n=1)
     if near:
         return ("members", near[0]), f"no {near[0]} is in the epoch record; did you mean {member_id}?"
@@ -326,12 +321,7 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
 
 
 def read_coalition(path: Path) -> CoalitionFile:
-    """Read a `coalition.toml`.
-
-    Raises:
-        ConfigError: the file is missing, longer than `COALITION_BYTES_MAX` or not TOML; a key is unknown or
-            missing; a value is not what it has to be; or its parts do not fit each other.
-    """
+    """Raises: ConfigError: the file is missing, longer than `COALITION_BYTES_MAX`, malformed or inconsistent."""
     return _parsed(read_file(path, COALITION_BYTES_MAX)[0], str(path))
 
 
@@ -342,11 +332,7 @@ def _parsed(data: bytes, source: str) -> CoalitionFile:
 
 
 def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> CoalitionFile:
-    """Read the text of a `coalition.toml`. `source` names it in errors.
-
-    Raises:
-        ConfigError: as `read_coalition`.
-    """
+    """Raises: ConfigError: as `read_coalition`. The message names the text by `source`."""
     document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
     values = document.read(_FORM)

@@ -195,11 +195,7 @@ def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
 
 
 def epoch_of(record: SignedRecord) -> Epoch:
-    """The body of an epoch record.
-
-    Raises:
-        ConfigError: the record is not an epoch record.
-    """
+    """Raises: ConfigError: the record is not an epoch record."""
     try:
         return decode_body(record, Epoch)
     except DecodeError as exc:
@@ -218,7 +214,6 @@ def sign_draft(
 
     Args:
         author: the organization's author; its coalition is that of the file.
-        card: the card of the node to certify.
 
     Raises:
         ConfigError: the organization is not in the draft, or has other keys there; or the draft begins later than now.
@@ -307,7 +302,6 @@ def _next_certificate_number(file: CoalitionFile, card: Card) -> int:
 
 
 def with_node(members: tuple[MemberEntry, ...], card: Card) -> tuple[MemberEntry, ...]:
-    """The list of members with the card's node in it."""
     (node,) = card.entry().nodes
 
     def having_it(entry: MemberEntry) -> MemberEntry:
@@ -319,9 +313,9 @@ def with_node(members: tuple[MemberEntry, ...], card: Card) -> tuple[MemberEntry
 
 
 def completed(file: CoalitionFile) -> CoalitionFile:
-    """The file, with its draft among the epochs if nobody's signature is missing, and a ballot has chosen it.
+    """The file, with its draft among the epochs if the draft has all required signatures.
 
-    An epoch that is chosen in a ballot stays a draft until the file has the commits.
+    A draft that needs a ballot also stays a draft until the file has the commits that chose it.
     """
     draft = file.draft
     if draft is None or draft_unsigned(file) or (is_by_ballot(draft) and not _is_chosen(file, draft)):

@@ -175,7 +175,6 @@ def _missing_in_contracts(index: int, rule: AssetRule, tables: Sequence[DbtTable
 
 
 def _obligations_by_entry(policy: Policy) -> dict[int, list[Obligation]]:
-    """The obligations of the rules, by the entries that they apply to."""
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
     for demand in obligations_of(policy.rules, PolicyNames.of(policy)):
         if demand.entry is not None:
@@ -289,5 +288,4 @@ class Entries:
 
 
 def _of_any_member(asset: str) -> str:
-    """The pattern of the same asset of any member."""
     return f"*/{asset.partition('/')[2]}"

@@ -183,11 +183,7 @@ class PolicySource(NamedPolicy):
         return lint(self.lines.written, PolicyNames.of(self.policy, taxonomy, epoch, others))
 
     def require_sound(self) -> None:
-        """Check that the rules compile.
-
-        Raises:
-            ConfigError: naming the file and every problem that prevents it.
-        """
+        """Raises: ConfigError: the rules do not compile. The message names the file and every error."""
         wrong = [p for p in self.problems() if p.severity == "error"]
         if wrong:
             listed = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in wrong)
@@ -195,11 +191,7 @@ class PolicySource(NamedPolicy):
 
 
 def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
-    """Read the policies of an epoch.
-
-    Raises:
-        ConfigError: there is none, one is malformed, or its rules do not compile.
-    """
+    """Raises: ConfigError: no policy is given, one is malformed, or its rules do not compile."""
     sources = [read_policy(path) for path in paths]
     if not sources:
         raise ConfigError(
@@ -414,11 +406,7 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:
-    """A pattern as records hold it.
-
-    Raises:
-        ConfigError: the text is not a pattern.
-    """
+    """A pattern in the spelling of records."""
     pattern = pattern_spelled(text)
     if has_form(pattern, AssetPattern):
         return pattern
@@ -428,9 +416,5 @@ def _pattern(document: TomlDocument, position: int, text: str) -> str:
 
 
 def read_rules(path: Path, texts: Mapping[Path, str] | None = None) -> str:
-    """The text of a Cedar file.
-
-    Raises:
-        ConfigError: it is missing, too long or not UTF-8.
-    """
+    """Raises: ConfigError: the Cedar file is missing, too long or not UTF-8."""
     return decode_text(_content(path, STRING_BYTES_MAX, texts), str(path))

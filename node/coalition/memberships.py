@@ -61,7 +61,7 @@ def unreadable(home: Home) -> dict[Home, ConfigError]:
 
 
 def problems(home: Home) -> dict[Home, tuple[str, str]]:
-    """The coalitions that are out, by their files or by what the node last noted, each with name and reason."""
+    """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
     notes = {place: noted(place) for place in home.places()}
     out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
     return out | {place: (reach_of(place).name, str(error)) for place, error in unreadable(home).items()}

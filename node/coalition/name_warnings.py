@@ -33,11 +33,7 @@ _NEAR: Final = 0.75
 
 
 def require_members(option: str, named: Iterable[str], members: Sequence[str]) -> None:
-    """Check that an option names members.
-
-    Raises:
-        ConfigError: a name is not a member. The message suggests the nearest member.
-    """
+    """Raises: ConfigError: a name is not a member. The message suggests the nearest member."""
     for name in named:
         if name not in members:
             raise ConfigError(

@@ -125,11 +125,7 @@ def _entries(file: CoalitionFile, author: Author, changes: Changes) -> dict[str,
 
 
 def _members_after(before: Epoch, changes: Changes) -> list[str]:
-    """The ids of the members of the next epoch.
-
-    Raises:
-        ConfigError: a newcomer is a member already, or who leaves is none, or is the last one.
-    """
+    """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
     present, leaving = {member.id for member in before.members}, changes.get("without", "")
     coming = {card.member for card in changes.get("cards", ())}
     for member in sorted(coming & present):
@@ -170,12 +166,9 @@ def ballot_key_of(epoch: Epoch, member: str) -> PublicKey | None:
 
 
 def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, PublicKey]) -> PublicKey:
-    """The key with which a member takes part in ballots: the same as before, or that of one of its nodes.
+    """The key that a member has chosen, else its ballot key so far, else the key of its first node.
 
-    Only the member itself can choose another one, because it has to sign that.
-
-    Raises:
-        ConfigError: the file lists no node of the member.
+    Only the member itself can choose another key, because it has to sign that.
     """
     key = chosen.get(entry.id, ballot_key_of(before, entry.id))
     if key is not None:
@@ -224,7 +217,6 @@ def draft_keys(
 
     Args:
         author: signs for the organization with a key that it still has.
-        drop: keys that the organization gives up.
         signer: one of the new keys. It has to sign, too, if the author's own key is dropped.
         voter: the key of the organization's node that takes part in ballots.
 

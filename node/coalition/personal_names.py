@@ -29,7 +29,7 @@ _BEHIND: Final = frozenset(
         "work",
     )
 )
-"""Words that may stand behind the word that tells, as in `email_primary`."""
+"""Words that may follow the personal word, as in `email_primary`."""
 _COUNTED: Final = frozenset(("count", "has", "is", "num", "opted", "total", "verified"))
 """Words that make another thing of the column, as in `has_email`."""
 _SOMEBODY: Final = (
@@ -141,7 +141,6 @@ def looking_personal(table: str, columns: Collection[str]) -> list[str]:
 
 
 def _unaccented(text: str) -> str:
-    """A text without accents."""
     folded = text.replace("ß", "ss").replace("ø", "o").replace("Ø", "O").replace("ł", "l")
     return "".join(char for char in normalize("NFKD", folded) if not combining(char))
 

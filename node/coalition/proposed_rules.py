@@ -262,11 +262,7 @@ def _followed(proposals: Sequence[Proposal]) -> list[Proposal]:
 def _ancestors(
     proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool = False
 ) -> list[Proposal]:
-    """The assets of the project that an asset is made from, over any number of steps.
-
-    Args:
-        stops: whether the search ends at assets whose columns are known.
-    """
+    """All assets of the project that an asset is made from. With `stops`, the search ends at known columns."""
     queue, seen = [proposal], {proposal.table.asset}
     for ancestor in queue:
         new = [] if stops and ancestor.known else sorted(by_asset.keys() & set(ancestor.table.parents) - seen)

@@ -205,11 +205,7 @@ def _write(path: Path, signed: dict[str, Signed]) -> None:
 
 
 def _require_first(home: Home, member: str, before: bytes) -> None:
-    """Check that no other member has proposed a successor of the same epoch. It has signed that, and may sign no other.
-
-    Raises:
-        ConfigError: a member has.
-    """
+    """Refuse a draft if another member has proposed a successor of the same epoch, because it may sign no other."""
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None
         with suppress(ConfigError):

@@ -69,7 +69,7 @@ def standing_of(file: CoalitionFile) -> Plain:
 
 
 def _signatures_needed(file: CoalitionFile) -> int:
-    """How many members of the newest epoch have to sign the draft; 0 if there is none."""
+    """A quorum of the newest epoch if it has ballots, else all its members; 0 without a draft or an epoch."""
     if file.draft is None or not file.epochs:
         return 0
     before = epoch_of(file.epochs[-1])
@@ -170,7 +170,6 @@ def _body(record: SignedRecord, form: type[B]) -> B:
 
 
 def classes_of(taxonomy: Taxonomy | None) -> list[Plain]:
-    """The classes of authority in a taxonomy."""
     return [
         {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
         for c in (taxonomy.classes if taxonomy is not None else ())

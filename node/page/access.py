@@ -77,12 +77,7 @@ log = structlog.get_logger("comity.node.page")
 
 @dataclass(frozen=True, slots=True)
 class PageOrigin:
-    """An address at which a browser may open the page.
-
-    Attributes:
-        url: the origin, as browsers name it.
-        cookie: the name of the session's cookie there.
-    """
+    """An address at which a browser may open the page: its origin, and the name of the session's cookie there."""
 
     url: str
     cookie: str

@@ -1,6 +1,6 @@
 """The lineage of a version as the page draws it: the data sets that it was made from. Functions of the core.
 
-An asset may have hundreds of versions in a lineage, such as one for each day. They are told together.
+An asset may have hundreds of versions in a lineage, such as one for each day. They are shown together.
 """
 
 from __future__ import annotations

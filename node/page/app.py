@@ -79,8 +79,6 @@ log = structlog.get_logger("comity.node.page")
 
 @dataclass(frozen=True, slots=True)
 class CodeForm:
-    """A login code."""
-
     code: str
 
 
@@ -211,7 +209,6 @@ def _session(request: Request) -> Session:
 
 
 def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
-    """Return the routes to log in and out."""
     router = Operations()
 
     def opened(session: Session, request: Request) -> Response:

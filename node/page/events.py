@@ -68,7 +68,6 @@ class EventStream(Response):
 
 
 async def _cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:
-    """Cancel a scope when the browser has disconnected."""
     while (await receive())["type"] != "http.disconnect":
         pass
     scope.cancel()

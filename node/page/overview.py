@@ -130,7 +130,6 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
 
 
 def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
-    """The newest refusals, each with its causes."""
     for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
             row = node_state.decision_row(core, held)

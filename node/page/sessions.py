@@ -56,7 +56,6 @@ class Sessions:
     Args:
         clock: returns seconds that only grow.
         draw: returns a new secret.
-        hours: how long a session lasts.
     """
 
     def __init__(
@@ -126,7 +125,6 @@ class Sessions:
         return max(0.0, self._ends[session.cookie] - self._clock()) if session.cookie in self._open else 0.0
 
     def leave(self, session: Session) -> None:
-        """End a session."""
         self._open.pop(session.cookie, None)
 
     def _forget_expired(self) -> None:

@@ -110,7 +110,6 @@ def _for_person(core: CoalitionCore, rows: list[Any], public: str) -> list[Json]
 
 
 def _has_declined(people: Container[str], row: Json) -> bool:
-    """Whether one of these people has declined to approve a waiting intent."""
     return any(
         cause["code"] == "approval_declined" and cause["parameters"]["subject"] in people
         for cause in row["causes"]

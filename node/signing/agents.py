@@ -131,7 +131,7 @@ class Owner:
         return signed
 
     def _checked_wish(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
-        """A wish with whole patterns, if all of it lies within the delegation."""
+        """The wish with whole patterns. Refuses a pattern, purpose or limit that none of the credentials allows."""
         member, domains = rows[0]["member"], self.hand.domains()
         reads = [
             whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in wish.reads
@@ -211,6 +211,7 @@ def _narrowed(
     domains: Iterable[str],
     may_know: Callable[[str], bool],
 ) -> Credential | None:
+    """The part of a credential that lies within the wish; None if no asset or no wished purpose is left."""
     makes = [] if wish.read_only else _common(wish.assets, row["makes"])
     reads = list(filter(may_know, _common(wish.reads, row["reads"])))
     narrows_assets = wish.reads or wish.assets or wish.read_only

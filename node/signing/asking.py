@@ -218,12 +218,7 @@ def _require_intent(record: SignedRecord, deed: str) -> None:
 
 
 def require_reason(reason: str) -> None:
-    """Check that a reason can be signed.
-
-    Raises:
-        ConfigError: the reason is empty, too long or has several lines, or a character moves the cursor or turns the
-            text.
-    """
+    """Raises: ConfigError: the reason is empty, too long, not one line, or moves the cursor or turns the text."""
     seen = any(is_visible(char) and not char.isspace() for char in reason)
     if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
         raise ConfigError(
@@ -234,11 +229,8 @@ def require_reason(reason: str) -> None:
 def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord:
     """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
 
-    Args:
-        reason: shown to the requester; 1 to `NAME_BYTES_MAX` characters in one line.
-
     Raises:
-        ConfigError: the record is not an intent, or the reason cannot be signed.
+        ConfigError: the record is not an intent, or `require_reason` refuses the reason, which the requester sees.
     """
     _require_intent(intent, "declined")
     require_reason(reason)
@@ -251,12 +243,9 @@ def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord
 
 
 def withdrawal(holder: Author, *records: str) -> SignedRecord:
-    """Sign that the author of an approval, or of records that declined one, takes them back.
+    """Sign that the author of some approvals or declines, given by their ids, takes them back.
 
-    Decisions that were made with the approval stand. It counts for no further decision.
-
-    Args:
-        records: the ids of the records to take back.
+    Decisions that were made with an approval stand. It counts for no further decision.
     """
     body = Revocation(salt=NO_SALT, reason="withdrawn")
     return holder.write("revocation", body, now(), subject=tuple(map(bytes.fromhex, records)))

@@ -54,7 +54,7 @@ _ANYBODY: Final = "checkout.invalid"
 
 @dataclass(frozen=True, slots=True)
 class CodeSelection:
-    """The words of a command that name code."""
+    """The arguments and options of a command that name code."""
 
     names: list[str]
     checkout: Path
@@ -64,7 +64,7 @@ class CodeSelection:
 
 @dataclass(frozen=True, slots=True)
 class StatementOptions:
-    """The words of a command that signs. `forge` has the parameters of CI's word."""
+    """The options of a command that signs. `forge` has what CI says that its forge recorded."""
 
     claim: Literal["reviewed", "authored"]
     key: Path
@@ -318,6 +318,7 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
 
 
 def _require_kind(credential: SignedRecord, signing: StatementOptions) -> None:
+    """Agents never review. Only automation states what a forge recorded, and it must. A review needs `approve`."""
     body = credential_body(credential)
     is_ci, is_review = body.subject_kind == "automation", signing.claim == REVIEWED
     if is_review and body.subject_kind == "agent":

@@ -230,7 +230,6 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
 
 
 def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
-    """Tell people how the delegator's credential limits a bound, and what they can do about it."""
     foreign = sorted(set(wanted.classes) - set(above.classes))
     links = max(above.delegations, wanted.delegations + 1)
     classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))

@@ -125,11 +125,7 @@ class Hand:
         return read_config(self.home.config)
 
     def require_made(self) -> None:
-        """Check that the home exists. A command without `--home` uses a path where there may be no home.
-
-        Raises:
-            ConfigError: there is no home.
-        """
+        """Raises: ConfigError: there is no home, as can happen at the default path of a command without `--home`."""
         if not self.home.config.exists():
             raise ConfigError(
                 f"{self.home.path} is not a node directory: name one with --home DIR or COMITY_HOME, or make one with"
@@ -137,11 +133,7 @@ class Hand:
             )
 
     def coalition(self) -> CoalitionFile:
-        """The coalition that the home belongs to.
-
-        Raises:
-            ConfigError: the home belongs to no coalition.
-        """
+        """Raises: ConfigError: the home belongs to no coalition."""
         self.require_made()
         if not self.home.coalition.exists():
             raise ConfigError(
@@ -387,11 +379,7 @@ def write_record(out: Path, record: SignedRecord) -> None:
 
 
 def decoded(data: bytes, source: str) -> SignedRecord:
-    """The signed record in some bytes.
-
-    Raises:
-        ConfigError: they are no signed record. The message begins with `source`.
-    """
+    """Raises: ConfigError: the bytes are no signed record. The message begins with `source`."""
     try:
         return decode_record(data)
     except DecodeError as exc:
@@ -399,20 +387,12 @@ def decoded(data: bytes, source: str) -> SignedRecord:
 
 
 def credential_body(record: SignedRecord) -> Credential:
-    """The body of a credential.
-
-    Raises:
-        ConfigError: the record is not a credential.
-    """
+    """Raises: ConfigError: the record is not a credential."""
     return body_of(record, Credential, "a credential")
 
 
 def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
-    """The body of a record that has to be of one kind.
-
-    Raises:
-        ConfigError: the record is of another kind. `wanted` names the needed kind, with its article.
-    """
+    """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
     name = f"record {record.id.hex()[:16]}"
     try:
         body: Form = decode_body(record)

@@ -29,12 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class KnownNames:
-    """The names in an epoch, its taxonomy and its policies.
-
-    Attributes:
-        domains: the namespaces of the members.
-        patterns: the patterns of the assets that the policies cover.
-    """
+    """The names in an epoch: the members' namespaces, the taxonomy's classes, and what its policies name."""
 
     domains: tuple[str, ...]
     classes: tuple[str, ...]
@@ -43,11 +38,9 @@ class KnownNames:
     patterns: tuple[str, ...]
 
     def class_warnings(self, names: Iterable[str]) -> list[str]:
-        """Warnings about authority classes that the taxonomy in force does not have."""
         return _unknown("class", "the taxonomy in force", names, self.classes)
 
     def purpose_warnings(self, names: Iterable[str]) -> list[str]:
-        """Warnings about purposes that no policy in force names."""
         return _unknown("purpose", "any policy in force", (name for name in names if name), self.purposes)
 
     def data_class_warnings(self, names: Iterable[str]) -> list[str]:

@@ -31,11 +31,7 @@ SEEN_MAX: Final = 64
 
 
 def realm_named(name: str) -> str:
-    """The realm of a preview.
-
-    Raises:
-        ConfigError: no preview can have this name.
-    """
+    """Raises: ConfigError: no preview can have this name."""
     realm = f"preview/{name}"
     if not has_form(realm, Realm):
         raise ConfigError(
@@ -117,14 +113,13 @@ def _problems(request: Any) -> Iterable[str]:
 
 @dataclass(frozen=True, slots=True)
 class PreviewContents:
-    """All that there is of a preview.
+    """The rights, intents and data folders of a preview.
 
     Attributes:
         credentials: the ids of the credentials for this preview alone that are not revoked. They may be expired. The
             versions that were made under them count until they are revoked.
         workers: the names of the workers whose tokens are for this preview.
         intents: the ids of its undecided intents.
-        folders: the folders with its data.
     """
 
     credentials: tuple[str, ...]
