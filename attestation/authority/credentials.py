@@ -15,7 +15,7 @@ from typing import TypeAlias
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, defer, refuse, short
 from comity.attestation.authority.signing import key_id
-from comity.protocol.bodies.execution import Intent, ItemClass, LaunchTicket
+from comity.protocol.bodies.execution import Intent, LaunchTicket
 from comity.protocol.bodies.governance import Credential, Taxonomy
 from comity.protocol.bodies.outcome import Need
 from comity.protocol.deciding.launch_tickets import ticket_named
@@ -62,6 +62,9 @@ class Chain:
     @property
     def ids(self) -> frozenset[bytes]:
         return frozenset(link.id for link in self.links)
+
+    def overlaps(self, other: Chain) -> bool:
+        return bool(self.subjects & other.subjects or self.keys & other.keys)
 
 
 def links_from(
@@ -213,15 +216,8 @@ def _ticket_problem(
     if body.purpose and body.purpose != asked.purpose:
         return refuse("ticket_bound", bound="purpose", subject=subject, wanted=asked.purpose)
     for group in asked.classes:
-        problem = _ticket_class_problem(body, group, subject)
-        if problem is not None:
-            return problem
-    return None
-
-
-def _ticket_class_problem(ticket: LaunchTicket, group: ItemClass, subject: str) -> Finding | None:
-    if not any(pattern_matches(pattern, group.asset) for pattern in ticket.assets):
-        return refuse("ticket_bound", bound="assets", subject=subject, wanted=group.asset)
-    if ticket.partitions and not {item.partition for item in group.items} <= set(ticket.partitions):
-        return refuse("ticket_bound", bound="partitions", subject=subject, wanted=group.asset)
+        if not any(pattern_matches(pattern, group.asset) for pattern in body.assets):
+            return refuse("ticket_bound", bound="assets", subject=subject, wanted=group.asset)
+        if body.partitions and not {item.partition for item in group.items} <= set(body.partitions):
+            return refuse("ticket_bound", bound="partitions", subject=subject, wanted=group.asset)
     return None

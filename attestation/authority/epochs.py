@@ -139,7 +139,7 @@ def found(record: SignedRecord) -> EpochState:
         raise VerificationError("epoch_wrong", "a genesis is signed by all of its members", record.id)
     verified = verify_epoch(record, _keys(body.members))
     _require_author(record, body.members)
-    _require_all(record, body.members)
+    _require_none_missing(record, signatures_missing(record, body.members))
     _require_none_idle(record, body.members, ())
     return _state(verified, record.id)
 
@@ -154,9 +154,7 @@ def succeed(current: EpochState, record: SignedRecord, commits: Iterable[SignedR
         VerificationError, DecodeError: as `found`; or `epoch_uncommitted`.
     """
     verified = follow(current, record)
-    missing = signers_missing(current.body, verified.body, record)
-    if missing:
-        raise VerificationError("epoch_unsigned", f"not signed by {', '.join(missing)}", record.id)
+    _require_none_missing(record, signers_missing(current.body, verified.body, record))
     _require_none_idle(record, current.body.members, verified.body.members)
     chosen_by = commits_of(current, record.id, commits) if current.has_ballots else ()
     if current.has_ballots and not chosen_by:
@@ -365,8 +363,7 @@ def _require_author(record: SignedRecord, members: tuple[Member, ...]) -> None:
         raise VerificationError("author_wrong", f"{header.member} has not signed as its author", record.id)
 
 
-def _require_all(record: SignedRecord, members: tuple[Member, ...]) -> None:
-    missing = signatures_missing(record, members)
+def _require_none_missing(record: SignedRecord, missing: tuple[str, ...]) -> None:
     if missing:
         raise VerificationError("epoch_unsigned", f"not signed by {', '.join(missing)}", record.id)
 
@@ -381,9 +378,7 @@ def _idle_key(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, 
     """The key of a signature without which the same members would still have signed; None if there is none."""
     signed = {signature.key for signature in record.signatures}
     key_sets = [{key_id(key) for key in member.keys} for members in (old, new) for member in members]
-    return next(
-        (used for used in sorted(signed) if not any(signed & keys == {used} for keys in key_sets)), None
-    )
+    return min((key for key in signed if not any(signed & keys == {key} for keys in key_sets)), default=None)
 
 
 def _state(

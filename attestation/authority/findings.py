@@ -58,12 +58,6 @@ class Findings:
     def outcome(self, full: Extent) -> Outcome:
         """The meet of all findings with *execute*."""
         mode = min((f.mode for f in self.found), key=lambda m: m.rank, default=Mode.EXECUTE)
-        return normal(
-            Outcome(
-                mode=mode,
-                extent=full,
-                needs=union(*(f.needs for f in self.found)),
-                causes=union(*((f.cause,) for f in self.found)),
-            ),
-            full,
-        )
+        needs = union(*(finding.needs for finding in self.found))
+        causes = union(tuple(finding.cause for finding in self.found))
+        return normal(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)

@@ -82,9 +82,7 @@ def _quorum(voucher: Voucher, links: _Links) -> Quorum | None:
     chain, statement = _chain(links), voucher.statement
     if not chain or (chain[-1].coalition, chain[-1].id) != (statement.coalition, statement.epoch):
         return None
-    signed = [
-        record for word in voucher.words if (record := signer_of(word, statement, chain[-1])) is not None
-    ]
+    signed = only(Observation, (signer_of(word, statement, chain[-1]) for word in voucher.words))
     members, keys = {record.member for record in signed}, {record.header.key for record in signed}
     is_enough = len(members) == len(keys) == len(voucher.words) >= chain[-1].quorum
     return Quorum(chain, tuple(sorted(members))) if is_enough else None
@@ -111,10 +109,8 @@ def _start_of(links: _Links, later: RecognisedEpoch) -> int | None:
 def _next(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None:
     try:
         record = decode_record(link.epoch)
-        return (
-            succeed(before, record, [decode_record(commit) for commit in link.commits])
-            if before
-            else found(record)
-        )
+        if before is None:
+            return found(record)
+        return succeed(before, record, [decode_record(commit) for commit in link.commits])
     except (VerificationError, DecodeError):
         return None

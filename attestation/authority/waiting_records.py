@@ -7,6 +7,7 @@ records and in bytes, and cannot use up those of another source.
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import zip_longest
 from typing import Final, TypeAlias
 
 from comity.protocol.writing.envelope import Signature, SignedRecord
@@ -33,7 +34,7 @@ class WaitingRecords:
     def park(self, record: SignedRecord, source: str, wanted: bytes) -> None:
         """Let a record wait for an authority."""
         share = self._sources.setdefault(source, OrderedDict())
-        copy = _copy(record)
+        copy = (record.id, record.signatures, record.body_bytes is None)
         if copy in share:
             return
         share[copy] = (record, wanted)
@@ -57,17 +58,9 @@ class WaitingRecords:
 
     def wanted(self) -> tuple[bytes, ...]:
         """Ids of the authorities that records wait for. Sources take turns, so no source crowds out another."""
-        turns = [
-            list(OrderedDict.fromkeys(wanted for _, wanted in share.values()))
-            for share in self._sources.values()
-        ]
-        longest = max(map(len, turns), default=0)
-        ordered = (turn[i] for i in range(longest) for turn in turns if i < len(turn))
-        return tuple(OrderedDict.fromkeys(ordered))
-
-
-def _copy(record: SignedRecord) -> _Copy:
-    return record.id, record.signatures, record.body_bytes is None
+        turns = [dict.fromkeys(wanted for _, wanted in share.values()) for share in self._sources.values()]
+        ordered = (wanted for turn in zip_longest(*turns) for wanted in turn if wanted is not None)
+        return tuple(dict.fromkeys(ordered))
 
 
 def _size(record: SignedRecord) -> int:

@@ -131,9 +131,7 @@ def authorities_of_inputs(
     made under these authorities. If one of the authorities is taken back, the inputs are marked.
     """
     by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
-    for record in relied.values():
-        if not isinstance(record.body, Intent):
-            continue
+    for record in only(Intent, relied.values()):
         named = (record.body.credential, record.authority)
         first = [held for i in named if i is not None and (held := find(i)) is not None]
         by_intent[record.id] = {link.id: link for link in first} | credentials_above(first, find)
@@ -298,9 +296,8 @@ def _apply_to_subjects(
         if record.header.kind in TAKING_BACK:
             # A repeated revocation has no effect, so nobody can make a decision overflow by repeating it.
             code = "revoked" if record.header.kind == "revocation" else "suspended"
-            if effects.struck.get(subject) not in (code, "revoked") and takes_back(
-                record, target, everything, t
-            ):
+            is_new = effects.struck.get(subject) not in (code, "revoked")
+            if is_new and takes_back(record, target, everything, t):
                 effects.struck[subject] = code
                 hit = True
         elif record.header.outcome is not None and may_report(record, target, speakers):

@@ -89,7 +89,7 @@ def approving_chain(
     chain = read_chain(credential, relied, epoch, taxonomy, t)
     if isinstance(chain, Finding):
         return chain
-    if chain.subjects & requester.subjects or chain.keys & requester.keys:
+    if chain.overlaps(requester):
         return OWN_INTENT
     for group in intent.body.classes:
         problem = bound_problem(chain, "approve", group.asset, intent.header.realm, intent.body.purpose)

@@ -85,6 +85,10 @@ class Governance:
         """The sentences for people that the policies give their rules, by the id of the rule."""
         return {rule: text for bundle in self.bundles for rule, text in bundle.policy.sentences.items()}
 
+    def rules_for(self, asset: str) -> list[AssetRule]:
+        rules = (bundle.rule_for(asset) for bundle in self.bundles)
+        return [rule for rule in rules if rule is not None]
+
     def governs(self, asset: str) -> bool:
         """Whether a policy in force has a rule for an asset."""
         return any(bundle.rule_for(asset) is not None for bundle in self.bundles)

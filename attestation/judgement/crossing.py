@@ -95,20 +95,15 @@ def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSo
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
     governance, sources = case.governance, list[CrossingSource]()
     for crossing in group.crossings:
-        rules = [bundle.rule_for(crossing.asset) for bundle in governance.bundles] if crossing.asset else []
-        named = {rule.data_class for rule in rules if rule is not None}
+        rules = governance.rules_for(crossing.asset) if crossing.asset else []
+        named = {rule.data_class for rule in rules}
         state = msgspec.structs.replace(
             crossing.state,
             owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
             data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
         )
         key, vouched = key_of(case.intent, group, crossing), crossing.vouched
-        if (
-            vouched is not None
-            and key is not None
-            and vouched.coalition in vouchers.recognitions
-            and vouchers.has(key)
-        ):
+        if vouched and key and vouched.coalition in vouchers.recognitions and vouchers.has(key):
             tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
             state = msgspec.structs.replace(state, tier=tier, weight=vouched.state.weight)
         elif len(governance.epoch.members) > 1:
@@ -121,33 +116,25 @@ def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSo
 
 def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
     """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
-    return [
-        CrossingSource(
-            _name(crossing),
-            msgspec.structs.replace(
-                crossing.state, owners=heard_here(case.governance, crossing.state.owners)
-            ),
-            crossing.marked,
-        )
-        for crossing in group.crossings
-    ]
+    sources: list[CrossingSource] = []
+    for crossing in group.crossings:
+        owners = heard_here(case.governance, crossing.state.owners)
+        state = msgspec.structs.replace(crossing.state, owners=owners)
+        sources.append(CrossingSource(_name(crossing), state, crossing.marked))
+    return sources
 
 
 def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
     """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
     recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
+    epoch = case.governance.epoch
     for crossing in group.crossings:
         if (stated := crossing.vouched) is not None and (recognition := recognitions.get(stated.coalition)):
             if names := untranslated(stated.state, recognition):
                 yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
-            elif not covers(
-                crossing.state, translated(stated.state, recognition, case.governance.epoch.members)
-            ):
+            elif not covers(crossing.state, translated(stated.state, recognition, epoch.members)):
                 yield refuse("crossing_altered", coalition=recognition.name)
-        if (
-            crossing.asset is not None
-            and case.governance.epoch.writer_of(crossing.asset) != case.intent.member
-        ):
+        if crossing.asset is not None and epoch.writer_of(crossing.asset) != case.intent.member:
             yield refuse("not_the_writer", asset=crossing.asset, member=case.intent.member)
 
 

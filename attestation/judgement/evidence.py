@@ -16,11 +16,12 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.epochs import EpochState, faults_tolerated
 from comity.attestation.authority.findings import Finding, refuse, short
 from comity.attestation.authority.signing import ED25519, key_problem
 from comity.attestation.evidence.verdict import (
     TIER_MAX,
+    Check,
     CheckLine,
     Verdict,
     VerifierContext,
@@ -107,7 +108,7 @@ class _AskRecords:
 
 def challengers_needed(epoch: EpochState) -> int:
     """f+1: so many other members include an honest one."""
-    return (len(epoch.members) - 1) // 3 + 1
+    return faults_tolerated(len(epoch.members)) + 1
 
 
 def appraise(
@@ -126,11 +127,8 @@ def appraise(
     is_third = edition >= Edition.THIRD
     # One device for each ask: its signatures take milliseconds to check.
     devices_left = int(is_third)
-    for record_id in sorted(relied):
-        record = relied[record_id]
+    for record in only(Attestation, map(relied.get, sorted(relied))):
         body = record.body
-        if not isinstance(body, Attestation):
-            continue
         # Earlier editions do not know the lock file.
         context = body.context if is_third else msgspec.structs.replace(body.context, lock=None)
         if edition < Edition.FOURTH:
@@ -138,7 +136,7 @@ def appraise(
         expected = binding_of(intent.id, intent.header.key, body.context_key, context, body.challenges)
         if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
-        appraisal = _appraise_software(context, held, compares_locks=is_third)
+        appraisal = _appraise_software(context, held)
         if body.type == "software":
             lines = (
                 *appraisal.lines,
@@ -166,30 +164,26 @@ def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool
     return context.distributions in values.distributions and context.code in values.code
 
 
-def _appraise_software(
-    context: ContextMeasurement, held: _AskRecords, *, compares_locks: bool
-) -> EvidenceResult:
+def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> EvidenceResult:
     """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any."""
 
-    def result(executables: int, line: CheckLine) -> EvidenceResult:
-        return EvidenceResult(line.tier, executables, lines=(line,))
+    def result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
+        return EvidenceResult(tier, executables, lines=(CheckLine(check, tier, text),))
 
     if not held.epoch.body.publishers:
         return result(
-            NONE,
-            CheckLine("code", 1, "The coalition names no publisher of reference values to compare with."),
+            NONE, "code", 1, "The coalition names no publisher of reference values to compare with."
         )
     naming = [record for record in held.references() if names_software(record.body, context)]
     if not naming:
-        return result(
-            UNRECOGNISED, CheckLine("code", 0, "No publisher recognises this code with these packages.")
-        )
-    naming = [r for r in naming if not compares_locks or not r.body.locks or context.lock in r.body.locks]
+        return result(UNRECOGNISED, "code", 0, "No publisher recognises this code with these packages.")
+    if held.edition >= Edition.THIRD:
+        naming = [r for r in naming if not r.body.locks or context.lock in r.body.locks]
     if not naming:
         lock = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
-        return result(UNRECOGNISED, CheckLine("lock", 0, f"No publisher recognises {lock} for this code."))
+        return result(UNRECOGNISED, "lock", 0, f"No publisher recognises {lock} for this code.")
     text = f"A publisher recognises this code with these packages: {_records(naming)}."
-    return result(AFFIRMING, CheckLine("code", TIER_MAX, text))
+    return result(AFFIRMING, "code", TIER_MAX, text)
 
 
 def _records(references: Sequence[AnyRecord]) -> str:
@@ -213,11 +207,8 @@ def _with_device(
 ) -> EvidenceResult:
     references = [record for record in held.references() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
-    quoted, verdict = _device_verdict(
-        kind,
-        evidence.blob,
-        VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition),
-    )
+    context = VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition)
+    quoted, verdict = _device_verdict(kind, evidence.blob, context)
     if not verdict.tier:
         return replace(software, tier=0, lines=(*verdict.lines, *software.lines))
     platform = platform_of(kind, verdict)
@@ -231,9 +222,13 @@ def _with_device(
         if naming
         else CheckLine("platform", 1, f"No publisher recognises the platform {short(platform)}.")
     )
+    demands = (
+        [*firmware_lines(verdict, values.firmware), *_image_lines(evidence.context, verdict, values.images)]
+        for values in (record.body for record in naming)
+    )
     lines += max(
-        (list(_publisher_lines(record.body, verdict, evidence.context)) for record in naming),
-        key=lambda demands: min((line.tier for line in demands), default=TIER_MAX),
+        demands,
+        key=lambda checks: min((line.tier for line in checks), default=TIER_MAX),
         default=list(_image_lines(evidence.context, verdict, ())),
     )
     if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
@@ -243,14 +238,6 @@ def _with_device(
     tier = min(line.tier for line in lines)
     key = evidence.context_key if tier > 1 else b""
     return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
-
-
-def _publisher_lines(
-    values: ReferenceValues, verdict: Verdict, context: ContextMeasurement
-) -> Iterator[CheckLine]:
-    """The lines on what a publisher asks of a platform that it recognises."""
-    yield from firmware_lines(verdict, values.firmware)
-    yield from _image_lines(context, verdict, values.images)
 
 
 def _image_lines(

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import reduce
 from itertools import combinations
 from typing import Final
 
@@ -138,12 +139,7 @@ def grant(need: Need) -> AssumedNeeds | None:
 
 def supposing(needs: Iterable[Need]) -> AssumedNeeds:
     """The suppositions that meet all of these needs."""
-    supposed = AssumedNeeds()
-    for need in needs:
-        granted = grant(need)
-        if granted is not None:
-            supposed = both(supposed, granted)
-    return supposed
+    return reduce(both, filter(None, map(grant, needs)), AssumedNeeds())
 
 
 def both(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:

@@ -85,12 +85,8 @@ def follow(
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
     own = naming(governance, group.asset)
-    carried = inherited(
-        governance,
-        [source for source in sources if not released.issuperset(source.state.owners)],
-        relied,
-        own,
-    )
+    unreleased = [source for source in sources if not released.issuperset(source.state.owners)]
+    carried = inherited(governance, unreleased, relied, own)
     _add(carried, own)
     made_from = defaultdict[bytes, set[bytes]](set)
     stated: ColumnsByLabel = defaultdict(set)
@@ -148,10 +144,8 @@ def _declared_labels(
     }
     inherited, added, in_other_case = _by_key(carried), _by_key(stated), _by_key(own_listing)
     by_column: dict[str, tuple[Label, ...]] = {}
-    exempt, of_naming = (
-        set(map(column_key, exempt_names(governance, group.asset))),
-        naming(governance, group.asset),
-    )
+    exempt = set(map(column_key, exempt_names(governance, group.asset)))
+    of_naming = naming(governance, group.asset)
     for name in group.columns:
         key, named = column_key(name), _keys(governance, name)
         labels = {label for origin in (EVERY, *named, *made_from.get(key, ())) for label in inherited[origin]}
@@ -185,11 +179,8 @@ def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
 
     def plain_in(bundle: CompiledPolicy) -> set[bytes]:
         rule = bundle.rule_for(asset)
-        return {
-            column_key(column.name)
-            for column in (rule.classed() if rule else ())
-            if column.column_class == PLAIN
-        }
+        columns = rule.classed() if rule else ()
+        return {column_key(column.name) for column in columns if column.column_class == PLAIN}
 
     named = set[bytes]().union(*map(plain_in, governance.bundles))
     return named.intersection(*(plain_in(bundle) for bundle in governance.bundles if _gives(bundle, label)))
@@ -212,10 +203,8 @@ def inherited(
     is_fifth = governance.edition >= Edition.FIFTH
     for source in sources:
         version = source.actuation.body if isinstance(source, Input) else None
-        kind = (
-            source.state.column_classes,
-            version and (version.permit, version.asset, version.content.columns),
-        )
+        work = version and (version.permit, version.asset, version.content.columns)
+        kind = (source.state.column_classes, work)
         if kind in seen and version is not None:
             continue
         seen.add(kind)
@@ -452,9 +441,9 @@ def recorded(
     case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
-    entries = (
-        _classes_after(case, group, followed, outcome) if case.governance.edition >= Edition.THIRD else ()
-    )
+    if case.governance.edition < Edition.THIRD:
+        return (), None
+    entries = _classes_after(case, group, followed, outcome)
     if not _fits(entries):
         return (), refuse("classes_many", classes_max=TERMS_MAX)
     withheld = classes_withheld(outcome.obligations)

@@ -19,14 +19,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, Findings, defer, refuse, short, version_named
 from comity.attestation.judgement.adverse import NOTHING, AdverseEffects, weigh_adverse
 from comity.attestation.judgement.approvals import approvals_for
-from comity.attestation.judgement.case import (
-    BundleWorking,
-    Case,
-    ClassWorking,
-    Fault,
-    Judgement,
-    Working,
-)
+from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement, Working
 from comity.attestation.judgement.crossing import Vouchers, as_stated, crossed, crossing_findings, heard_here
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.inherited_classes import follow, recorded
@@ -60,7 +53,7 @@ from comity.protocol.bodies.execution import (
     Observation,
     Transition,
 )
-from comity.protocol.bodies.governance import AssetRule, Credential, OwnerPolicy, ReferenceValues
+from comity.protocol.bodies.governance import Credential, OwnerPolicy, ReferenceValues
 from comity.protocol.bodies.outcome import Mode, Need, Obligation, Outcome, full_extent, meet, union
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.extracts import source_of
@@ -147,33 +140,21 @@ def _weigh_candidates(case: Case) -> AdverseEffects:
 
 
 def _counted_statements(facts: _CaseFacts, group: ItemClass) -> CountedStatements:
-    intent, signed = facts.case.intent, facts.statements.get(group.source, ())
-    return (
-        CountedStatements(intent.member)
-        if facts.chain is None
-        else counted(signed, intent, group, facts.chain)
-    )
+    if facts.chain is None:
+        return CountedStatements(facts.case.intent.member)
+    return counted(facts.statements.get(group.source, ()), facts.case.intent, group, facts.chain)
 
 
 def _expires(case: Case, adverse: AdverseEffects) -> int:
     """A vote ends after `LEASE_S`, or when the intent, its key or a supporting record ends. Past ends are ignored."""
     t = case.ask.body.t
     records = (*case.relied.values(), *adverse.added.values())
-    ends = [t + LEASE_S, case.intent.body.expires]
-    ends.extend(
-        record.body.not_after
-        for record in records
-        if isinstance(
-            record.body, Credential | LaunchTicket | Observation | ReferenceValues | Transition | Voucher
-        )
-    )
-    ends.extend(
-        consent.until
-        for record in records
-        if isinstance(record.body, OwnerPolicy)
-        for consent in record.body.consents
-    )
-    ends.append(case.intent.valid_until)
+    ends = [t + LEASE_S, case.intent.body.expires, case.intent.valid_until]
+    for body in (record.body for record in records):
+        if isinstance(body, Credential | LaunchTicket | Observation | ReferenceValues | Transition | Voucher):
+            ends.append(body.not_after)
+        elif isinstance(body, OwnerPolicy):
+            ends.extend(consent.until for consent in body.consents)
     return min(end for end in ends if end > t)
 
 
@@ -184,23 +165,9 @@ def _meet_judgements(alone: ClassWorking, against: ClassWorking, group: ItemClas
     """
     full = full_extent(len(group.items), len(group.columns))
     live = tuple(sorted({*alone.judgement.live, *against.judgement.live}))
-    judgement = ClassJudgement(
-        outcome=meet(alone.judgement.outcome, against.judgement.outcome, full),
-        weight=alone.judgement.weight,
-        state=alone.judgement.state,
-        live=live[:OWNERS_MAX],
-    )
-    return ClassWorking(
-        judgement=judgement,
-        supports=against.supports,
-        bundles=against.bundles,
-        approvals=against.approvals,
-        input_checks=against.input_checks,
-        tier=against.tier,
-        executables=against.executables,
-        freshness=against.freshness,
-        statements=against.statements,
-    )
+    outcome = meet(alone.judgement.outcome, against.judgement.outcome, full)
+    judgement = msgspec.structs.replace(alone.judgement, outcome=outcome, live=live[:OWNERS_MAX])
+    return msgspec.structs.replace(against, judgement=judgement)
 
 
 def _judge_once(case: Case, adverse: AdverseEffects) -> tuple[ClassWorking, ...] | Fault:
@@ -539,7 +506,7 @@ def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Fin
         findings.append(refuse("item_twice", asset=group.asset))
     if len(group.columns) != len(set(group.columns)):
         findings.append(refuse("column_twice", asset=group.asset))
-    rules = _asset_rules(case, group.asset)
+    rules = case.governance.rules_for(group.asset)
     if not group.columns and any(rule.columns for rule in rules):
         # If signed policy classes columns, an intent cannot evade it by declaring no columns.
         findings.append(refuse("columns_undeclared", asset=group.asset))
@@ -550,11 +517,6 @@ def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Fin
         if problem is not None:
             findings.append(problem)
     return findings
-
-
-def _asset_rules(case: Case, asset: str) -> list[AssetRule]:
-    rules = (bundle.rule_for(asset) for bundle in case.governance.bundles)
-    return [rule for rule in rules if rule is not None]
 
 
 def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list[Finding]]:
@@ -612,7 +574,7 @@ def _content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterato
     """
     if version.body.content.bound_by != "nothing":
         return
-    settings = {rule.reads_unbound() for rule in _asset_rules(case, version.body.asset)}
+    settings = {rule.reads_unbound() for rule in case.governance.rules_for(version.body.asset)}
     nobody_may_read = False in settings
     only_writer_may_read = not settings or None in settings
     is_writer = version.member == case.intent.member

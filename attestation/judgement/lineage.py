@@ -20,7 +20,7 @@ from comity.attestation.authority.signing import ED25519, verify_signature
 from comity.attestation.judgement.claims import PermittedItem, item_filled
 from comity.attestation.judgement.tally import is_superseded, permit_problem
 from comity.protocol.bodies.execution import Actuation, Claim, Intent, ItemClass, Permit, Start, Transition
-from comity.protocol.bodies.governance import Consent, OwnerPolicy, PublicKey
+from comity.protocol.bodies.governance import OwnerPolicy, PublicKey
 from comity.protocol.bodies.outcome import Need, Obligation, Outcome, union
 from comity.protocol.deciding.editions import BOUNDS, Edition
 from comity.protocol.deciding.evidence import output_statement
@@ -31,13 +31,7 @@ from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, on
 
 Epochs: TypeAlias = Mapping[bytes, EpochState]
 CertificateProblem: TypeAlias = Callable[
-    [
-        VerifiedRecord[Permit],
-        VerifiedRecord[Intent],
-        Mapping[bytes, AnyRecord],
-        EpochState,
-    ],
-    Finding | None,
+    [VerifiedRecord[Permit], VerifiedRecord[Intent], ReliedRecords, EpochState], Finding | None
 ]
 
 
@@ -115,19 +109,13 @@ def read_input(
     if not is_a(actuation, Actuation) or state is None or actuation.header.outcome != "promoted":
         return refuse("input_not_promoted", id=short(actuation_id), **version_named(actuation))
     body = actuation.body
-    permit, intent = relied.get(body.permit), relied.get(body.intent)
     for wanted in (body.permit, body.intent, body.start):
         if wanted not in relied:
             need = Need(code="record", parameters={"id": short(wanted)})
             return defer("lineage_missing", need, **version_named(actuation))
-    if permit is None or intent is None:
-        return refuse("lineage_wrong", asset=body.asset)
 
     def usable(
-        permit: VerifiedRecord[Permit],
-        intent: VerifiedRecord[Intent],
-        held: Mapping[bytes, AnyRecord],
-        epoch: EpochState,
+        permit: VerifiedRecord[Permit], intent: VerifiedRecord[Intent], held: ReliedRecords, epoch: EpochState
     ) -> Finding | None:
         problem = certificates.problem(permit, intent, held, epoch)
         late_s = BOUNDS[edition].late_s
@@ -135,7 +123,7 @@ def read_input(
             return refuse("permit_superseded", id=short(permit.id))
         return problem
 
-    problem = actuation_problem(actuation, permit, intent, relied, epochs, usable)
+    problem = actuation_problem(actuation, relied[body.permit], relied[body.intent], relied, epochs, usable)
     return problem or Input(actuation, state)
 
 
@@ -172,10 +160,7 @@ def actuation_problem(
 
 
 def _start_problem(
-    actuation: VerifiedRecord[Actuation],
-    permit: VerifiedRecord[Permit],
-    intent: Intent,
-    held: Mapping[bytes, AnyRecord],
+    actuation: VerifiedRecord[Actuation], permit: VerifiedRecord[Permit], intent: Intent, held: ReliedRecords
 ) -> Finding | None:
     """Why an actuation's start does not carry it, or None: same work, under the permit, before its end."""
     body = actuation.body
@@ -260,14 +245,12 @@ def slope_findings(
 ) -> list[Finding]:
     """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
     findings: list[Finding] = []
+    allowing = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
     for version in inputs:
         if version.state.tier <= tier:
             continue
         for owner in version.state.owners:
-            if any(
-                record.member == owner and record.body.type == "trust" and record.body.tier_to <= tier
-                for record in transitions
-            ):
+            if owner in allowing:
                 continue
             need = Need(code="transition", parameters={"member": owner, "type": "trust", "tier": tier})
             source = version.asset
@@ -323,16 +306,12 @@ def is_live(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -
     """Whether an owner's own supporting vote is needed for data of these classes. Live unless it says otherwise."""
     if policy is None:
         return True
-    return any(not _stands(_consent_for(policy, name), t) for name in data_classes or ("*",))
-
-
-def _consent_for(policy: OwnerPolicy, data_class: str) -> Consent | None:
     by_class = {consent.data_class: consent for consent in policy.consents}
-    return by_class.get(data_class, by_class.get("*"))
-
-
-def _stands(consent: Consent | None, t: int) -> bool:
-    return consent is not None and consent.mode == "standing" and t < consent.until
+    for name in data_classes or ("*",):
+        consent = by_class.get(name, by_class.get("*"))
+        if consent is None or consent.mode != "standing" or t >= consent.until:
+            return True
+    return False
 
 
 def live_owners(

@@ -26,10 +26,9 @@ from comity.attestation.policy.engine import (
     PolicyRequest,
     evaluate,
 )
-from comity.attestation.policy.rules import CompiledRules, compile_rules
+from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.execution import ItemClass
 from comity.protocol.bodies.governance import ColumnClass, OwnerPolicy
-from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.verified import VerifiedRecord
@@ -59,8 +58,7 @@ class BundleRequest:
 
     def data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
-        rules = (bundle.rule_for(self.group.asset) for bundle in self.case.governance.bundles)
-        classed = {rule.data_class for rule in rules if rule is not None}
+        classed = {rule.data_class for rule in self.case.governance.rules_for(self.group.asset)}
         return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
 
 
@@ -69,7 +67,7 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
     workings: list[BundleWorking] = []
     bundles = request.case.governance.bundles
     for bundle in bundles:
-        outcome = _evaluate(bundle.rules, bundle, request)
+        outcome = evaluate(bundle.rules, policy_request(bundle, request))
         if isinstance(outcome, PolicyFault):
             return Fault("policy_fault", outcome.code)
         workings.append(BundleWorking(bundle=bundle.digest, outcome=outcome))
@@ -83,15 +81,11 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
         except DecodeError:
             # These rules compiled when the policy was admitted, but an earlier engine did that.
             return Fault("policy_fault", f"the rules of {owner} do not compile")
-        outcome = _evaluate(rules, classing, request)
+        outcome = evaluate(rules, policy_request(classing, request))
         if isinstance(outcome, PolicyFault):
             return Fault("policy_fault", f"{outcome.code} in the rules of {owner}")
         workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
     return tuple(workings)
-
-
-def _evaluate(rules: CompiledRules, bundle: CompiledPolicy, request: BundleRequest) -> Outcome | PolicyFault:
-    return evaluate(rules, policy_request(bundle, request))
 
 
 @lru_cache(maxsize=COLUMN_FACTS_KEPT_MAX)

@@ -126,17 +126,13 @@ def vouchings(
     if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
         return []
     relied, _ = relied_on(ask.body, intent, find)
-    held, by_voucher = (
-        vouchers_among(relied, governance, permit.t),
-        dict[tuple[str, bytes], tuple[set[bytes], AcceptedVoucher]](),
-    )
+    held = vouchers_among(relied, governance, permit.t)
+    by_id = {voucher.record.id: voucher for voucher in held.values()}
+    origins = defaultdict[tuple[str, bytes], set[bytes]](set)
     for asset, origin, key in crossings_behind(intent, groups, find):
         if key in held:
-            by_voucher.setdefault((asset, held[key].record.id), (set(), held[key]))[0].add(origin)
-    return [
-        VouchedOrigins(which[0], tuple(sorted(by_voucher[which][0])), by_voucher[which][1])
-        for which in sorted(by_voucher)
-    ]
+            origins[asset, held[key].record.id].add(origin)
+    return [VouchedOrigins(asset, tuple(sorted(origins[asset, i])), by_id[i]) for asset, i in sorted(origins)]
 
 
 def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:
@@ -163,7 +159,7 @@ def translated(state: GovernanceState, recognition: Recognition, members: Collec
 
 def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
     """Whether a state demands all that another one does."""
-    everywhere = {wanted.column_class for wanted in outer.column_classes if wanted.every}
+    everywhere = {entry.column_class for entry in outer.column_classes if entry.every}
     keys = defaultdict[str, set[bytes]](set)
     for entry in outer.column_classes:
         keys[entry.column_class] |= entry.key_set()

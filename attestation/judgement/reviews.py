@@ -126,17 +126,12 @@ def review_problem(reviewer: Chain, about: Sequence[SignedStatement], requester:
     """
     if any(link.body.subject_kind == "agent" for link in reviewer.links):
         return BY_AGENT
-    if requester is not None and _overlap(reviewer, requester):
+    if requester is not None and reviewer.overlaps(requester):
         return OWN_INTENT
     for statement in about:
-        if statement.is_authorship and _overlap(reviewer, statement.chain):
+        if statement.is_authorship and reviewer.overlaps(statement.chain):
             return OWN_CODE
-        if statement.record.member == reviewer.links[0].member and reviewer.subjects & authors_of(
-            statement.record.body
-        ):
+        is_colleague = statement.record.member == reviewer.links[0].member
+        if is_colleague and reviewer.subjects & authors_of(statement.record.body):
             return OWN_CODE
     return None
-
-
-def _overlap(one: Chain, other: Chain) -> bool:
-    return bool(one.subjects & other.subjects or one.keys & other.keys)

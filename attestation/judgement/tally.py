@@ -383,28 +383,25 @@ def _causes_and_needs(
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted."""
     judgements = [judgement for vote in votes for judgement in vote.body.judgements]
-    causes = union(*(judgement.outcome.causes for judgement in judgements))
-    needs = union(*(judgement.outcome.needs for judgement in judgements))
+    causes = [cause for judgement in judgements for cause in judgement.outcome.causes]
+    needs = [need for judgement in judgements for need in judgement.outcome.needs]
     voters = {vote.member for vote in votes}
-    silent_owners = sorted({owner for judgement in judgements for owner in judgement.live} - voters)
-    current = [member for member in silent_owners if member in epoch.members]
-    causes = union(causes, tuple(Cause(code="owner_silent", parameters={"member": name}) for name in current))
-    needs = union(needs, tuple(Need(code="consent", parameters={"member": name}) for name in current))
-    # A member that has left casts no more votes. It can only be heard again once it is a member again.
-    departed = [member for member in silent_owners if member not in epoch.members]
-    causes = union(
-        causes, tuple(Cause(code="owner_departed", parameters={"member": name}) for name in departed)
-    )
-    needs = union(needs, tuple(Need(code="membership", parameters={"member": name}) for name in departed))
+    for name in {owner for judgement in judgements for owner in judgement.live} - voters:
+        if name in epoch.members:
+            causes.append(Cause(code="owner_silent", parameters={"member": name}))
+            needs.append(Need(code="consent", parameters={"member": name}))
+        else:
+            # A member that has left casts no more votes. It can only be heard again once it is a member again.
+            causes.append(Cause(code="owner_departed", parameters={"member": name}))
+            needs.append(Need(code="membership", parameters={"member": name}))
     if _joint_obligations_overflow(votes):
-        causes = union(causes, (Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}),))
-    doubtful = doubtful_voters(votes, epoch, discounted)
-    causes = union(causes, tuple(Cause(code="voted_twice", parameters={"member": name}) for name in doubtful))
-    needs = union(needs, tuple(Need(code="epoch", parameters={"member": name}) for name in doubtful))
+        causes.append(Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}))
+    for name in doubtful_voters(votes, epoch, discounted):
+        causes.append(Cause(code="voted_twice", parameters={"member": name}))
+        needs.append(Need(code="epoch", parameters={"member": name}))
     if len(votes) < epoch.quorum:
-        parameters: dict[str, int | str] = {"votes": len(votes), "quorum": epoch.quorum}
-        causes = union(causes, (Cause(code="no_quorum", parameters=parameters),))
-    return causes, needs
+        causes.append(Cause(code="no_quorum", parameters={"votes": len(votes), "quorum": epoch.quorum}))
+    return union(tuple(causes)), union(tuple(needs))
 
 
 def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:

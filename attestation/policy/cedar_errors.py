@@ -6,6 +6,7 @@ is passed on as it is.
 
 from __future__ import annotations
 
+import bisect
 import difflib
 import itertools
 import json
@@ -134,16 +135,12 @@ def _longest_number(statement: RuleStatement) -> Token:
 def _first_unexpected(statement: RuleStatement) -> Token:
     """The token at which parsing stops: the end of the shortest beginning that nothing can complete."""
     start = statement.tokens[0].offset
-    low, high = 1, len(statement.tokens)
-    while low < high:
-        middle = (low + high) // 2
-        beginning = statement.text[: statement.tokens[middle - 1].end - start]
-        parsed = parse(beginning)
-        if isinstance(parsed, str) and parsed.startswith("unexpected token"):
-            high = middle
-        else:
-            low = middle + 1
-    return statement.tokens[low - 1]
+
+    def stops_at(token: Token) -> bool:
+        parsed = parse(statement.text[: token.end - start])
+        return isinstance(parsed, str) and parsed.startswith("unexpected token")
+
+    return statement.tokens[bisect.bisect_left(statement.tokens[:-1], True, key=stops_at)]
 
 
 def _first_quoted(statement: RuleStatement, message: str) -> Token | None:
@@ -176,32 +173,20 @@ def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
         owner = match[2] or match[3]
         sentence = f"{owner} has no attribute `{match[1]}`"
         token = _attribute(statement, match[1]) or statement.effect
-        other = _owner_of(match[1])
+        other = next((entity for entity, attributes in ATTRIBUTES.items() if match[1] in attributes), "")
         hint = f"{other} has it" if other else nearest(match[1], ATTRIBUTES.get(owner, ()))
         return token, "attribute_unknown", sentence, hint
-    if (match := _ACTION.search(message)) is not None:
-        return (
-            statement.find(match[1]) or statement.effect,
-            "action_unknown",
-            f"there is no action `{match[1]}`",
-            nearest(match[1], _ACTIONS),
-        )
-    if (match := _ENTITY_TYPE.search(message)) is not None:
-        sentence = f"there is no entity type `{match[1]}`"
-        return (
-            statement.find(match[1]) or statement.effect,
-            "entity_type_unknown",
-            sentence,
-            nearest(match[1], ENTITY_TYPES),
-        )
+    for pattern, code, noun, names in (
+        (_ACTION, "action_unknown", "action", _ACTIONS),
+        (_ENTITY_TYPE, "entity_type_unknown", "entity type", ENTITY_TYPES),
+    ):
+        if (match := pattern.search(message)) is not None:
+            token = statement.find(match[1]) or statement.effect
+            return token, code, f"there is no {noun} `{match[1]}`", nearest(match[1], names)
     if _APPLIES in message:
         return statement.effect, "scope_empty", "no action has this kind of principal and resource", ""
     sentence = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
     return _first_condition(statement), "type_wrong", sentence, ""
-
-
-def _owner_of(attribute: str) -> str:
-    return next((owner for owner, names in ATTRIBUTES.items() if attribute in names), "")
 
 
 def _attribute(statement: RuleStatement, name: str) -> Token | None:

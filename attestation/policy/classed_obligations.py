@@ -40,11 +40,8 @@ def with_columns(
     def has_class(column: ColumnWithClasses) -> bool:
         return wanted in (column.column_class, *(name for name, _ in column.followed))
 
-    if (
-        wanted is None
-        or {"column", "columns"} & obligation.parameters.keys()
-        or any(map(has_class, undeclared))
-    ):
+    names_columns = {"column", "columns"} & obligation.parameters.keys()
+    if wanted is None or names_columns or any(map(has_class, undeclared)):
         return [obligation]
     names = [column_as_written(column.name) for column in declared if has_class(column)]
     if not names and obligation.code in CONDITIONS:
@@ -64,8 +61,6 @@ def with_copies(outcome: Outcome, notes: Sequence[ColumnNote]) -> Outcome:
             added += (
                 Obligation(obligation.code, named) for named in for_columns(obligation.parameters, lacking)
             )
-    return (
-        msgspec.structs.replace(outcome, obligations=union(outcome.obligations, tuple(added)))
-        if added
-        else outcome
-    )
+    if not added:
+        return outcome
+    return msgspec.structs.replace(outcome, obligations=union(outcome.obligations, tuple(added)))

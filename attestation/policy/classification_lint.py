@@ -62,13 +62,10 @@ def classification_doubts(
         if doubt is not None:
             doubts.append(doubt)
         doubts += _column_doubts(index, rule)
-    others = tuple(others)
-    return [
-        *doubts,
-        *_class_doubts(policy, others),
-        *_purpose_doubts(policy, others),
-        *_release_doubts(policy, others),
-    ]
+    policies = (policy, *others)
+    rules = [rule for bundle in policies for rule in bundle.assets]
+    doubts += _class_doubts(policy, policies, rules)
+    return [*doubts, *_purpose_doubts(policy, rules), *_release_doubts(policy, rules)]
 
 
 # Patterns
@@ -196,16 +193,10 @@ def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
         yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes))
 
 
-def _class_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetRule]) -> Iterator[Doubt]:
     """Classes that no rule names, and that are nearly one that a rule or another entry names."""
-    policies = (policy, *others)
     named = {name for bundle in policies for name in names_in_rules(bundle.rules, "data class")}
-    used = [
-        above
-        for bundle in policies
-        for rule in bundle.assets
-        for above in classes_above([rule.data_class], {})
-    ]
+    used = [above for rule in rules for above in classes_above([rule.data_class], {})]
     data = _misspelt(named, used)
     used = [column.column_class for rule in policy.assets for column in rule.classed()]
     columns = _misspelt(names_in_rules(policy.rules, "column class"), used)
@@ -257,9 +248,8 @@ def _spellings(name: str, least: int) -> Iterator[str]:
         yield from (name[:place] + name[place + 1 :] for place in range(*word.span()))
 
 
-def _purpose_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
     """Columns of purposes that no asset has. An asset without listed columns may have any."""
-    rules = [rule for bundle in (policy, *others) for rule in bundle.assets]
     known = list(dict.fromkeys(column.name for rule in rules for column in rule.columns))
     whole = bool(rules) and all(rule.columns for rule in rules)
     for index, purpose in enumerate(policy.purposes):
@@ -269,9 +259,9 @@ def _purpose_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]
                 yield Doubt(("purposes", index, "columns"), "unknown_column", message, _hint(name, known))
 
 
-def _release_doubts(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
+def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
-    classes = sorted({rule.data_class for bundle in (policy, *others) for rule in bundle.assets})
+    classes = sorted({rule.data_class for rule in rules})
     for wanted in (seal for seal in policy.sealed if not any(class_within(name, seal) for name in classes)):
         message = f"no asset has the data class {wanted}, so nothing is sealed by it"
         yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))

@@ -90,7 +90,7 @@ class TextDomain:
     def not_matching(self, pattern: Glob) -> TextDomain | None:
         if self.only is None:
             return self
-        return self.besides(name for name in self.only if meets(pattern, _exactly(name)))
+        return self.besides(name for name in self.only if meets(pattern, tuple(name)))
 
     def checked(self) -> TextDomain | None:
         """This domain without impossible texts, or None if no text is left."""
@@ -102,16 +102,12 @@ class TextDomain:
         return replace(self, only=left, never=frozenset()) if left else None
 
     def _takes(self, name: str) -> bool:
-        exactly = _exactly(name)
+        exactly: Glob = tuple(name)
         return (
             (self.shapes is None or any(meets(shape, exactly) for shape in self.shapes))
             and all(meets(pattern, exactly) for pattern in self.like)
             and not any(pattern_matches(pattern, name) for pattern in self.outside)
         )
-
-
-def _exactly(name: str) -> Glob:
-    return tuple(name)
 
 
 @dataclass(frozen=True, slots=True)

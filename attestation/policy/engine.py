@@ -22,13 +22,7 @@ import cedarpy
 import msgspec
 
 from comity.attestation.policy.classed_obligations import with_columns
-from comity.attestation.policy.guard import (
-    STACK_BYTES,
-    EngineError,
-    adopt_deep_stack,
-    engine_call,
-    on_deep_stack,
-)
+from comity.attestation.policy.guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
 from comity.protocol.bodies.outcome import (
     Cause,
@@ -59,7 +53,6 @@ from comity.protocol.limits import (
 __all__ = [
     "COLUMN_GROUPS_MAX",
     "ENGINE",
-    "STACK_BYTES",
     "CodeFacts",
     "ColumnFacts",
     "ContextFacts",
@@ -68,7 +61,6 @@ __all__ = [
     "adopt_deep_stack",
     "classes_above",
     "evaluate",
-    "on_deep_stack",
 ]
 
 _cedarpy: Any = cedarpy
@@ -370,37 +362,26 @@ def entities_json(
         named: the types of entities that have their names. The others have an empty name.
     """
     asset = _uid("Asset", request.asset if "Asset" in named else "")
-    entities: list[tuple[dict[str, str], dict[str, Any], list[dict[str, str]]]] = [
-        (
-            _uid("Subject", request.subject if "Subject" in named else ""),
-            {
-                "member": request.member,
-                "kind": request.kind,
-                "depth": len(request.delegators),
-                "delegators": sorted(request.delegators),
-            },
-            [_uid("AuthorityClass", name) for name in classes_above(request.classes, request.class_parents)],
-        ),
-        (
-            asset,
-            {"writer": request.writer, "realm": request.realm, "name": request.asset},
-            [_uid("DataClass", name) for name in classes_above(request.data_classes, {})],
-        ),
-        *(
-            (
-                _uid("Column", str(position)),
-                {"column_class": column_class, "named": named, "asset": {"__entity": asset}},
-                [asset],
-            )
-            for position, (column_class, named) in enumerate(groups)
-        ),
-    ]
-    return _json.encode(
-        [
-            {"uid": uid, "attrs": {k: v for k, v in facts.items() if k in attributes}, "parents": parents}
-            for uid, facts, parents in entities
-        ]
-    ).decode()
+    entities: list[dict[str, Any]] = []
+
+    def add(uid: dict[str, str], parents: list[dict[str, str]], **facts: Any) -> None:
+        read = {name: value for name, value in facts.items() if name in attributes}
+        entities.append({"uid": uid, "attrs": read, "parents": parents})
+
+    add(
+        _uid("Subject", request.subject if "Subject" in named else ""),
+        [_uid("AuthorityClass", name) for name in classes_above(request.classes, request.class_parents)],
+        member=request.member,
+        kind=request.kind,
+        depth=len(request.delegators),
+        delegators=sorted(request.delegators),
+    )
+    data_classes = [_uid("DataClass", name) for name in classes_above(request.data_classes, {})]
+    add(asset, data_classes, writer=request.writer, realm=request.realm, name=request.asset)
+    for position, (column_class, is_named) in enumerate(groups):
+        column = _uid("Column", str(position))
+        add(column, [asset], column_class=column_class, named=is_named, asset={"__entity": asset})
+    return _json.encode(entities).decode()
 
 
 @functools.lru_cache(maxsize=ENTITIES_KEPT_MAX)

@@ -19,7 +19,7 @@ from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.guard import PROBLEMS_MAX, LintProblem, Positions, Token
 from comity.attestation.policy.masking_lint import value_doubts
 from comity.attestation.policy.obligation_lint import OBLIGATIONS, is_min_count, obligation_doubts
-from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, examine
+from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, ParsedRules, examine
 from comity.attestation.policy.satisfiability import (
     Premises,
     certain_from,
@@ -27,8 +27,9 @@ from comity.attestation.policy.satisfiability import (
     like_pattern,
     possible,
     possible_from,
+    scope_entities,
 )
-from comity.attestation.policy.text_positions import Expression, ExpressionTokens, attribute, parts
+from comity.attestation.policy.text_positions import Expression, ExpressionTokens, attribute, operands, parts
 from comity.attestation.policy.vocabulary import (
     CHOICES,
     ENTITIES,
@@ -65,10 +66,10 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
         problems.extend(_Doubts(written, examined.positions, known).found())
     if not examined.problems:
         problems.extend(_unpermitted(examined.written))
-        problems.extend(_columns_optional(examined.written, examined.positions, known))
-        problems.extend(_nothing_left(examined.written, examined.positions, known))
-        problems.extend(obligation_doubts(examined.written, examined.positions, known.names))
-        problems.extend(value_doubts(examined.written, examined.positions, known.names))
+        problems.extend(_columns_optional(examined, known))
+        problems.extend(_nothing_left(examined, known))
+        problems.extend(obligation_doubts(examined, known.names))
+        problems.extend(value_doubts(examined, known.names))
     return tuple(sorted(set(problems)))[:PROBLEMS_MAX]
 
 
@@ -95,24 +96,17 @@ class _Assumptions:
 # All rules together
 
 
-def _unpermitted(written: Iterable[ParsedRule]) -> Iterator[LintProblem]:
-    permitted = {
-        action for entry in written if entry.rule.effect == "permit" for action in entry.rule.actions
-    }
-    for action in ACTIONS:
-        if action not in permitted:
-            what = {
-                "materialize": "no rule permits materialize, so everything is refused",
-                "include": "no rule permits include, so every table with declared columns is refused",
-            }[action]
-            yield LintProblem(
-                1, 1, f"{action}_unpermitted", what, "warning", "permit (principal, action, resource);"
-            )
+def _unpermitted(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
+    for action, what in (
+        ("materialize", "no rule permits materialize, so everything is refused"),
+        ("include", "no rule permits include, so every table with declared columns is refused"),
+    ):
+        if not any(parsed.rule.effect == "permit" and action in parsed.rule.actions for parsed in written):
+            hint = "permit (principal, action, resource);"
+            yield LintProblem(1, 1, f"{action}_unpermitted", what, "warning", hint)
 
 
-def _columns_optional(
-    written: Iterable[ParsedRule], positions: Positions, known: _Assumptions
-) -> Iterator[LintProblem]:
+def _columns_optional(examined: ParsedRules, known: _Assumptions) -> Iterator[LintProblem]:
     """Warn of the first rule on columns that an output escapes by declaring no columns.
 
     If a signed policy classes the columns of an asset, it refuses outputs without declared columns. Rules can refuse
@@ -121,7 +115,7 @@ def _columns_optional(
     - It applies to some assets of the classification only, and one of them has no classed columns.
     - None of the assets that it applies to has classed columns.
     """
-    rules = tuple(written)
+    rules, positions = examined.written, examined.positions
     is_checked = any(
         "materialize" in parsed.rule.actions and "columns" in parsed.rule.facts for parsed in rules
     )
@@ -153,9 +147,7 @@ def _listed_classes(asset: AssetRule) -> TextDomain:
     )
 
 
-def _nothing_left(
-    written: Iterable[ParsedRule], positions: Positions, known: _Assumptions
-) -> Iterator[LintProblem]:
+def _nothing_left(examined: ParsedRules, known: _Assumptions) -> Iterator[LintProblem]:
     """Warn of rules that together withhold every column of an asset, at the last of them.
 
     A rule counts only if no request for the column escapes it. A rule without any condition has its own warning.
@@ -163,7 +155,7 @@ def _nothing_left(
     premises, named = known.published["include"], known.names.named_columns
     rules = [
         parsed
-        for parsed in written
+        for parsed in examined.written
         if parsed.rule.effects.mode is Mode.RESTRICT
         and parsed.rule.actions == ("include",)
         and not parsed.rule.unconditional
@@ -182,19 +174,18 @@ def _nothing_left(
             who = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
             what = f"`{asset.pattern}`: {who} every column that the policy lists, so nothing is left"
             token, hint = rules[max(withholding)].statement.effect, "give a column another class"
-            yield replace(positions.problem(token.offset, "nothing_left", what, hint), severity="warning")
+            problem = examined.positions.problem(token.offset, "nothing_left", what, hint)
+            yield replace(problem, severity="warning")
 
 
 def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
     """Whether a rule takes columns away, or gives only some of them."""
     if written.rule.effect == "forbid":
         return True
-    permits = [
-        other.rule for other in rules if other.rule.effect == "permit" and "include" in other.rule.actions
-    ]
-    return bool(written.rule.attributes & {"column_class", "named"}) and not any(
-        rule.unconditional for rule in permits
-    )
+    permits = (other.rule for other in rules if other.rule.effect == "permit")
+    if any("include" in rule.actions and rule.unconditional for rule in permits):
+        return False
+    return bool(written.rule.attributes & {"column_class", "named"})
 
 
 # One rule
@@ -229,7 +220,8 @@ class _Doubts:
     def found(self) -> list[LintProblem]:
         self._check_annotations()
         self._check_refusal()
-        self._scope()
+        for word in self._scope_words():
+            self._name(word)
         for condition in self._written.policy["conditions"]:
             for atom in _atoms(condition["body"]):
                 if not self._words(atom):
@@ -330,17 +322,9 @@ class _Doubts:
         for condition in self._written.policy["conditions"]:
             yield from self._words_of(condition["body"])
 
-    def _scope(self) -> None:
-        for word in self._scope_words():
-            self._name(word)
-
     def _scope_words(self) -> Iterator[_Word]:
-        for variable in ("principal", "resource"):
-            scope = self._written.policy[variable]
-            entities: tuple[Any, ...] = (scope.get("entity"), scope.get("in", {}).get("entity"))
-            for entity in entities:
-                if entity is not None:
-                    yield _entity_word(entity, self._places.of_scope(entity["id"]))
+        for _, _, entity in scope_entities(self._written.policy):
+            yield _entity_word(entity, self._places.of_scope(entity["id"]))
 
     def _words(self, atom: Expression) -> bool:
         """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
@@ -356,7 +340,7 @@ class _Doubts:
             if operator in _COMPARED:
                 sides = (below["left"], below["right"])
                 for one, other in (sides, sides[::-1]):
-                    attributes = sorted(_attributes(one))
+                    attributes = sorted(set(map(attribute, _spread(one))) & KIND_OF.keys())
                     kinds: tuple[Kind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
                     for literal in _literals(other) if attributes else ():
                         yield _Word(literal["Value"], self._places.of(literal), attributes[0], kinds)
@@ -441,12 +425,8 @@ def _atoms(expression: Expression) -> Iterator[Expression]:
     while waiting:
         part = waiting.pop()
         ((operator, below),) = part.items()
-        if operator in ("&&", "||"):
-            waiting += [below["left"], below["right"]]
-        elif operator == "!":
-            waiting.append(below["arg"])
-        elif operator == "if-then-else":
-            waiting += [below["if"], below["then"], below["else"]]
+        if operator in ("&&", "||", "!", "if-then-else"):
+            waiting += operands(part)
         elif operator != "Value" and (operator != "is" or "in" in below):
             yield part
 
@@ -462,10 +442,6 @@ def _spread(expression: Expression) -> Iterator[Expression]:
             waiting += [part["if-then-else"]["then"], part["if-then-else"]["else"]]
         else:
             yield part
-
-
-def _attributes(expression: Expression) -> set[str]:
-    return {attribute(part) for part in _spread(expression)} & KIND_OF.keys()
 
 
 def _literals(expression: Expression) -> Iterator[Expression]:

@@ -6,14 +6,20 @@ Spec: docs/spec/policy.md section 7.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
 from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.guard import LintProblem, Positions
-from comity.attestation.policy.obligation_lint import RuleObligation, obliged, words_of
-from comity.attestation.policy.rules import ParsedRule
+from comity.attestation.policy.guard import LintProblem
+from comity.attestation.policy.obligation_lint import (
+    DoubtText,
+    RuleObligation,
+    first_problems,
+    obliged,
+    words_of,
+)
+from comity.attestation.policy.rules import ParsedRules
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Obligation
@@ -39,40 +45,29 @@ _GUESSED: Final = {
 """Words in the names of columns that have few values, each with the coarser value to offer."""
 _NAMING_ONE: Final = frozenset({"id", "key", "no", "nr", "number", "uuid"})
 """Last words of a name that make it an identifier, as in `birth_certificate_no`."""
-_Doubt = tuple[str, str, str]
 _ERRORS: Final = ("obligation_malformed", "pseudonym_guessable")
 
 
-def value_doubts(
-    written: Sequence[ParsedRule], positions: Positions, names: PolicyNames
-) -> Iterator[LintProblem]:
+def value_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
     """The problems of the obligations about values. Each rule gets one problem of a kind."""
     # A rule that applies to no entry is looked at, too.
-    duties = [*obliged(written, names), *obliged(written, PolicyNames())]
-    reported: set[tuple[str, str]] = set()
-    for duty in (duty for duty in duties if duty.obligation.code in VALUE_OBLIGATIONS):
-        for code, message, hint in _doubts_of(duty, names):
-            if (duty.written.rule.id, code) not in reported:
-                reported.add((duty.written.rule.id, code))
-                annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
-                problem = positions.problem(annotations["obliges"].offset, code, message, hint)
-                yield problem if code in _ERRORS else replace(problem, severity="warning")
+    duties = [*obliged(examined.written, names), *obliged(examined.written, PolicyNames())]
+    on_values = (duty for duty in duties if duty.obligation.code in VALUE_OBLIGATIONS)
+    for problem in first_problems(on_values, lambda duty: _doubts_of(duty, names), examined.positions):
+        yield problem if problem.code in _ERRORS else replace(problem, severity="warning")
 
 
-def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[_Doubt]:
+def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
     code, parameters = duty.obligation.code, duty.obligation.parameters
     try:
         _, amount = manner_of(code, parameters)
     except DecodeError as exc:
         yield "obligation_malformed", str(exc), ""
         return
-    if (
-        names.column_classes is not None
-        and "class" in parameters
-        and parameters["class"] not in names.column_classes
-    ):
+    known = names.column_classes
+    if known is not None and "class" in parameters and parameters["class"] not in known:
         text = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
-        yield "obligation_malformed", text, nearest(str(parameters["class"]), sorted(names.column_classes))
+        yield "obligation_malformed", text, nearest(str(parameters["class"]), sorted(known))
         return
     entry = duty.entry[1] if duty.entry is not None else None
     classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
@@ -87,21 +82,16 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[_Doubt]:
         result = "every step there is refused" if code in CONDITIONS else "nothing is replaced there"
         yield "unknown_column", f"`{entry.pattern}` lists no column {what}: {result}", ""
     if code in LISTS and entry is _entry_of(asset_spelled(str(amount)), names):
-        yield (
-            "list_of_itself",
-            f"this rule can apply to the list `{amount}` itself, which then cannot be made",
-            "",
-        )
+        text = f"this rule can apply to the list `{amount}` itself, which then cannot be made"
+        yield "list_of_itself", text, ""
 
 
 def _entry_of(path: str, names: PolicyNames) -> AssetRule | None:
     """The entry for an asset of the writer, whoever that is."""
-    fits = (
-        entry
-        for entry in names.assets or ()
-        if pattern_matches(f"*/{entry.pattern.partition('/')[2]}", f"a/{path}")
-    )
-    return next(fits, None)
+    for entry in names.assets or ():
+        if pattern_matches(f"*/{entry.pattern.partition('/')[2]}", f"a/{path}"):
+            return entry
+    return None
 
 
 def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
@@ -111,7 +101,7 @@ def columns_named(obligation: Obligation, entry: AssetRule | None) -> list[str]:
     return columns_of(parameters) or classed
 
 
-def _guessable_doubts(name: str, column_class: str) -> Iterator[_Doubt]:
+def _guessable_doubts(name: str, column_class: str) -> Iterator[DoubtText]:
     words = words_of(name)
     fitting = (how for pattern, how in _GUESSED.items() if any(re.fullmatch(pattern, word) for word in words))
     how = next(fitting, None) if words and words[-1] not in _NAMING_ONE else None

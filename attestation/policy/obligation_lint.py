@@ -11,19 +11,22 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 from unicodedata import combining, normalize
 
 from comity.attestation.policy.guard import LintProblem, Positions
-from comity.attestation.policy.rules import ParsedRule, examine
+from comity.attestation.policy.rules import ParsedRule, ParsedRules, examine
 from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Obligation, Parameter
 from comity.protocol.deciding.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
 from comity.protocol.writing.spelling import column_as_written, column_in_term, column_spelled
+
+DoubtText = tuple[str, str, str]
+"""Code, message and hint."""
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
@@ -126,7 +129,7 @@ def _grouping(obligation: Obligation) -> list[str]:
 
 def count_doubt(
     obligation: Obligation, counting: Iterable[str], compared: Collection[str]
-) -> tuple[str, str, str] | None:
+) -> DoubtText | None:
     """Code, message and hint if a table has a count that no rule compares, so that it can stand for few persons.
 
     Args:
@@ -147,7 +150,7 @@ def count_doubt(
 
 def person_doubt(
     obligation: Obligation, together: Sequence[Obligation], columns: Mapping[str, str]
-) -> tuple[str, str, str] | None:
+) -> DoubtText | None:
     """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
 
     Args:
@@ -213,30 +216,35 @@ def _grouped(obligation: Obligation, rows_by: str) -> Obligation:
     return Obligation(code=obligation.code, parameters={**obligation.parameters, "column": rows_by})
 
 
-def obligation_doubts(
-    written: Iterable[ParsedRule], positions: Positions, names: PolicyNames
-) -> Iterator[LintProblem]:
+def obligation_doubts(examined: ParsedRules, names: PolicyNames) -> Iterator[LintProblem]:
     """Warn of obligations that refuse everything, that no step can meet, or that count rows in a table of counts.
 
     Each rule gets one warning of a kind, which names the first entry.
     """
-    duties = [duty for duty in obliged(written, names) if duty.entry is not None]
+    duties = [duty for duty in obliged(examined.written, names) if duty.entry is not None]
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
     for duty in duties:
         by_entry[duty.entry[0] if duty.entry else -1].append(duty.obligation)
+    for problem in first_problems(duties, lambda duty: _doubts_of(duty, by_entry), examined.positions):
+        yield replace(problem, severity="warning")
+
+
+def first_problems(
+    duties: Iterable[RuleObligation],
+    doubts_of: Callable[[RuleObligation], Iterable[DoubtText]],
+    positions: Positions,
+) -> Iterator[LintProblem]:
+    """The first doubt with each code about each rule, as an error at the rule's `@obliges`."""
     reported: set[tuple[str, str]] = set()
     for duty in duties:
-        for code, message, hint in _doubts_of(duty, by_entry):
+        for code, message, hint in doubts_of(duty):
             if (duty.written.rule.id, code) not in reported:
                 reported.add((duty.written.rule.id, code))
                 annotations = {a.name.text: a.value or a.name for a in duty.written.statement.annotations}
-                problem = positions.problem(annotations["obliges"].offset, code, message, hint)
-                yield replace(problem, severity="warning")
+                yield positions.problem(annotations["obliges"].offset, code, message, hint)
 
 
-def _doubts_of(
-    duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]
-) -> Iterator[tuple[str, str, str]]:
+def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[DoubtText]:
     """Code, message and hint of each doubt about one obligation on the assets of one entry."""
     if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return
@@ -249,20 +257,16 @@ def _doubts_of(
         )
         hint = f"rows_by in the policy file, or min_group_rows(column=COLUMN, rows={parameters['rows']})"
         yield "rows_by_unset", what, hint
-    for name in (
-        name
-        for name in (*grouping, _column(duty.obligation, "distinct"))
-        if name and listed and name.casefold() not in map(str.casefold, listed)
-    ):
+    for name in (*grouping, _column(duty.obligation, "distinct")):
+        if not name or not listed or name.casefold() in map(str.casefold, listed):
+            continue
         what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])
         if duty.obligation.code == MIN_COUNT:
             return
     counting = (column.name for column in entry.columns if classed_as_count(column))
-    together, classes = (
-        by_entry[position],
-        {c.name: c.column_class for c in entry.classed() if "*" not in c.name},
-    )
+    together = by_entry[position]
+    classes = {c.name: c.column_class for c in entry.classed() if "*" not in c.name}
     doubts = (
         count_doubt(duty.obligation, counting, compared_columns(together)),
         person_doubt(duty.obligation, together, classes),
@@ -273,10 +277,7 @@ def _doubts_of(
 
 def is_min_count(parameters: Mapping[str, Parameter]) -> bool:
     """Whether the obligation `min_count` says what the bridge can do. Engines accept any obligation."""
-    column, least = parameters.get("column"), parameters.get("least")
-    return (
-        set(parameters) == {"column", "least"}
-        and isinstance(column, str)
-        and isinstance(least, int)
-        and least >= 1
-    )
+    if set(parameters) != {"column", "least"}:
+        return False
+    column, least = parameters["column"], parameters["least"]
+    return isinstance(column, str) and isinstance(least, int) and least >= 1

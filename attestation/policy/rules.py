@@ -153,11 +153,9 @@ def rule_beyond(text: str, edition: Edition) -> str:
             continue
         if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews", "input_vouched"}:
             return f"the rule {rule.id} reads context.{min(new)}"
-        if any(
-            term.code == "min_group_rows" and "distinct" in term.parameters for term in rule.effects.obliges
-        ):
+        if ("min_group_rows", "distinct") in used:
             return f"the rule {rule.id} uses `distinct`"
-        if any(PERIOD in term.parameters for term in rule.effects.obliges if term.code in LISTS):
+        if any((code, PERIOD) in used for code in LISTS):
             return f"the rule {rule.id} uses `{PERIOD}`"
     return ""
 

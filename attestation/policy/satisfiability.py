@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
+from comity.attestation.policy.cedar_errors import ATTRIBUTES
 from comity.attestation.policy.domains import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
 from comity.attestation.policy.rules import Action
 from comity.attestation.policy.text_positions import Expression, attribute, chain
@@ -41,17 +42,7 @@ parts beyond it count as possible."""
 
 _Narrow: TypeAlias = Callable[[Domain], Domain | None]
 _CLASSES: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
-_TRUTHS: Final = (
-    "code_by_agent",
-    "external_effect",
-    "fresh",
-    "input_marked",
-    "input_vouched",
-    "named",
-    "reversible",
-    "solo",
-    "ticket",
-)
+_TRUTHS: Final = {*ATTRIBUTES["context"], "named"} - {*INTEGERS, *TEXTS, *SETS}
 
 
 @dataclass(frozen=True)
@@ -139,7 +130,9 @@ def possible_for(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
 def possible_from(state: State, premises: Premises, policy: Mapping[str, Any]) -> bool:
     """Whether any request that a state admits satisfies a rule."""
     walk = _Walk(premises)
-    left: State | None = walk.scope(state, policy)
+    left: State | None = state
+    for scope in scope_entities(policy):
+        left = walk.scoped(left, *scope, wanted=True) if left is not None else None
     for condition in policy["conditions"]:
         if left is None:
             return False
@@ -162,14 +155,14 @@ def certain_from(state: State, premises: Premises, policy: Mapping[str, Any]) ->
     walk = _Walk(premises)
     return all(
         walk.scoped(state, variable, operator, entity, wanted=False) is None
-        for variable, operator, entity in _scopes(policy)
+        for variable, operator, entity in scope_entities(policy)
     ) and all(
         walk.narrowed(state, condition["body"], condition["kind"] != "when") is None
         for condition in policy["conditions"]
     )
 
 
-def _scopes(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
+def scope_entities(policy: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, str]]]:
     """The entities that the scope of a rule names: variable, operator and entity."""
     for variable in ("principal", "resource"):
         scope = policy[variable]
@@ -184,12 +177,6 @@ class _Walk:
     def __init__(self, premises: Premises) -> None:
         self._premises = premises
         self._steps = STEPS_MAX
-
-    def scope(self, state: State, policy: Mapping[str, Any]) -> State | None:
-        left: State | None = state
-        for scope in _scopes(policy):
-            left = self.scoped(left, *scope, wanted=True) if left is not None else None
-        return left
 
     def scoped(
         self, state: State, variable: str, operator: str, entity: Mapping[str, str], *, wanted: bool
@@ -209,7 +196,9 @@ class _Walk:
             return self.narrowed(state, below["arg"], not wanted)
         if operator in ("&&", "||"):
             terms = [(term, wanted) for term in chain(operator, expression)]
-            return self._all(state, terms) if (operator == "&&") == wanted else self._some(state, terms)
+            if (operator == "&&") == wanted:
+                return self._all(state, terms)
+            return _joined(state, [self.narrowed(state, *term) for term in terms])
         if operator == "if-then-else":
             ways = (
                 self._all(state, [(below["if"], True), (below["then"], wanted)]),
@@ -226,9 +215,6 @@ class _Walk:
                 return None
             left = self.narrowed(left, term, wanted)
         return left
-
-    def _some(self, state: State, terms: Iterable[tuple[Expression, bool]]) -> State | None:
-        return _joined(state, [self.narrowed(state, term, wanted) for term, wanted in terms])
 
     def _atom(self, state: State, operator: str, expression: Expression, wanted: bool) -> State | None:  # noqa: FBT001
         below = expression[operator]
@@ -361,7 +347,8 @@ class _Walk:
         if known is None:
             return self._truth(state, expression, wanted)
         if texts is not None:
-            return state if _HOLDS[operator](set(known), set(texts)) is wanted else None
+            holds = (any if operator == "containsAny" else all)(text in known for text in texts)
+            return state if holds is wanted else None
         if operator == "contains" and attribute(right) in TEXTS:
             return _with(state, _key(right), lambda d: _among(d, known, wanted))
         if operator == "containsAll" and attribute(right) in SETS and wanted:
@@ -408,11 +395,6 @@ _TURNED: Final[Mapping[str, tuple[str, bool, bool]]] = {
     ">=": ("<", False, True),
 }
 """For each comparison the one that expresses it, whether its sides are swapped, and whether its result is negated."""
-_HOLDS: Final[Mapping[str, Callable[[set[str], set[str]], bool]]] = {
-    "contains": lambda known, texts: texts <= known,
-    "containsAll": lambda known, texts: texts <= known,
-    "containsAny": lambda known, texts: bool(texts & known),
-}
 
 
 def like_pattern(expression: Expression) -> Glob:
@@ -484,7 +466,7 @@ def _ranges(
     right: tuple[Expression, tuple[int, int]],
     wanted: bool,  # noqa: FBT001
 ) -> State | None:
-    (one, (one_least, one_most)), (other, (other_least, other_most)) = left, right
+    (one_least, one_most), (other_least, other_most) = left[1], right[1]
     if operator == "==":
         apart = one_most < other_least or other_most < one_least
         same = one_least == one_most == other_least == other_most
@@ -493,10 +475,7 @@ def _ranges(
     elif (one_least >= other_most) if wanted else (one_most < other_least):
         return None
     left_of: State | None = state
-    for attr, value, is_left in (
-        (one, (other_least, other_most), True),
-        (other, (one_least, one_most), False),
-    ):
+    for attr, value, is_left in ((left[0], right[1], True), (right[0], left[1], False)):
         if left_of is not None and _key(attr) and value[0] == value[1]:
             bounded = partial(_bounded, operator=operator, value=value[0], is_left=is_left, wanted=wanted)
             left_of = _with(left_of, _key(attr), bounded)
@@ -517,10 +496,8 @@ def _bounded(domain: Domain, operator: str, value: int, is_left: bool, wanted: b
 def _texts_of(expression: Expression) -> list[str] | None:
     """The texts in a literal text or a set of literal texts. None for other expressions."""
     members: list[Expression] = expression.get("Set", [expression])
-    texts = [member.get("Value") for member in members]
-    return (
-        [text for text in texts if isinstance(text, str)] if all(isinstance(t, str) for t in texts) else None
-    )
+    texts = [member["Value"] for member in members if isinstance(member.get("Value"), str)]
+    return texts if len(texts) == len(members) else None
 
 
 def _entities_of(expression: Expression) -> list[dict[str, str]] | None:

@@ -49,16 +49,8 @@ class ExpressionTokens:
         self._scope = [token for token in scope if token.text.startswith('"')]
         bodies = [condition["body"] for condition in written.policy["conditions"]]
         written_parts = [part for body in bodies for part in parts(body) if _is_written(part)]
-        leaves = [
-            token
-            for before, token, after in zip(
-                ("", *(t.text for t in conditions)),
-                conditions,
-                (*(t.text for t in conditions[1:]), ""),
-                strict=False,
-            )
-            if _is_leaf(before, token.text, after)
-        ]
+        padded = ["", *(token.text for token in conditions), ""]
+        leaves = [token for i, token in enumerate(conditions) if _is_leaf(*padded[i : i + 3])]
         # If tokens and parts do not match in number, every place is that of the rule: a wrong place would be worse.
         same = len(leaves) == len(written_parts)
         self._by_part: Mapping[int, Token] = (

@@ -285,14 +285,11 @@ class PolicyNames:
 
     def nearest(self, kind: Kind, text: str) -> str:
         """The name that was probably meant, as a question. Else the form of a name of that kind, which may be empty."""
-        if kind == "subject":
-            near = nearest(member_of(text), self.members or ())
-            meant = text.replace(member_of(text), near[:-1], 1) + "?" if near else ""
+        meant = self._nearest_asset(text) if kind == "asset" else ""
+        if kind == "subject" and (near := nearest(member_of(text), self.members or ())):
+            meant = text.replace(member_of(text), near[:-1], 1) + "?"
+        if kind in _WANTED:
             return meant or ("" if fits(kind, text) else _WANTED[kind])
-        if kind == "asset":
-            return self._nearest_asset(text) or ("" if fits(kind, text) else _WANTED[kind])
-        if kind == "check":
-            return "" if fits(kind, text) else _WANTED[kind]
         choice = CHOICES.get(kind, ())
         return nearest(text, (self.known(kind) or frozenset(choice)) - {""}) or " | ".join(choice)
 
@@ -314,9 +311,7 @@ class PolicyNames:
             writers = [domain]
         for pattern in sorted(self.patterns or ()):
             first, _, path = pattern.partition("/")
-            if first != "*":
-                yield pattern
-            elif writers:
+            if first == "*" and writers:
                 yield from (f"{writer}/{path}" for writer in writers)
             else:
                 yield pattern
