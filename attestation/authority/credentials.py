@@ -28,12 +28,7 @@ ReliedRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A sound chain, from the subject's own credential up to the root.
-
-    Attributes:
-        links: the subject's credential first.
-        classes: the authority classes that it carries.
-    """
+    """A sound chain, from the subject's own credential up to the root."""
 
     links: tuple[VerifiedRecord[Credential], ...]
 
@@ -117,7 +112,7 @@ def _time_problem(link: VerifiedRecord[Credential], t: int) -> Finding | None:
 
 
 def _link_problem(child: VerifiedRecord[Credential], parent: VerifiedRecord[Credential]) -> Finding | None:
-    """The reason why a link does not follow from the link above it, or None."""
+    """Refuse a link unless a subject of the same member signed it, and it grants no more than the link above it."""
     below, above = child.body, parent.body
     if child.role != "subject" or child.member != parent.member:
         return refuse("credential_not_delegated", subject=below.subject, delegator=above.subject)
@@ -147,6 +142,7 @@ def widened(below: Credential, above: Credential) -> str | None:
 
 
 def _root_problem(root: VerifiedRecord[Credential], epoch: EpochState, taxonomy: Taxonomy) -> Finding | None:
+    """Refuse a root unless a current key of its organization signed it, and the taxonomy lets it issue each class."""
     if root.role != "organization" or root.header.key not in epoch.organization_keys(root.member):
         return refuse("credential_unrooted", subject=root.body.subject)
     published = {entry.name: entry for entry in taxonomy.classes}

@@ -193,11 +193,8 @@ def certificate_after(current: EpochState) -> Literal["unanimous", "ballot"]:
 def signers_missing(before: Epoch, body: Epoch, record: SignedRecord) -> tuple[str, ...]:
     """The members of which some, or all, still have to sign the successor of an epoch; empty if enough have signed.
 
-    In a coalition with ballots, a quorum of the members signs. A newcomer always signs. So does a member whose keys,
-    key for ballots or namespaces change: nobody else can speak for it.
-
-    Args:
-        record: the successor, whose body is `body`.
+    `record` is the successor, and `body` its body. With ballots, a quorum of the members signs; otherwise all do.
+    A newcomer always signs. So does a member whose keys, key for ballots or namespaces change.
     """
     absent = signatures_missing(record, before.members)
     own = own_signatures_missing(before, body, record)
@@ -264,10 +261,7 @@ def without_idle(current: EpochState, record: SignedRecord) -> SignedRecord:
 
 
 def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = ()) -> tuple[EpochState, ...]:
-    """Verify a whole chain from its genesis.
-
-    Args:
-        commits: the commits that chose its epochs, in any order.
+    """Verify a whole chain from its genesis. The commits that chose its epochs may come in any order.
 
     Raises:
         VerificationError, DecodeError: as `found` and `succeed`.
@@ -324,11 +318,7 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
 
 
 def _ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | None:
-    """The reason why the keys for ballots are invalid, as `epoch_problem` says it.
-
-    Args:
-        others: the ids of the organizations' own keys.
-    """
+    """Each member needs an admissible key for ballots that is unique, also among the organizations' keys (`others`)."""
     if len(body.ballot_keys) != len(body.members) or BALLOT_KEYS not in body.critical:
         return "epoch_wrong", "not every member has a key for ballots, or the field is not critical"
     for key in body.ballot_keys:

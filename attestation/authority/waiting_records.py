@@ -32,7 +32,7 @@ class WaitingRecords:
         self._bytes: dict[str, int] = {}
 
     def park(self, record: SignedRecord, source: str, wanted: bytes) -> None:
-        """Let a record wait for an authority."""
+        """Let a record wait for the authority `wanted`. Beyond the limits, the oldest record or source is dropped."""
         share = self._sources.setdefault(source, OrderedDict())
         copy = (record.id, record.signatures, record.body_bytes is None)
         if copy in share:

@@ -152,7 +152,6 @@ def weigh_adverse(
     Args:
         candidates: adverse records, rivals and successors that the voter holds, and what takes them back.
         known: further records by id (authorities that the ask need not name).
-        speakers: the facts that decide whether a report counts.
         now: the time to judge at if there is no ask.
     """
     everything = {**known, **relied, intent.id: intent}
@@ -235,10 +234,7 @@ def _withdrawn_reports(
 
 
 def _number_of(record: AnyRecord) -> object | None:
-    """The number key of a governance record; None for records of other logs.
-
-    Votes that share a name are therefore not rivals.
-    """
+    """Only governance records have a number key here, so votes that share a name are not rivals."""
     return number_key(record) if record.record.kind.log == "governance" else None
 
 
@@ -286,7 +282,8 @@ def _apply_to_subjects(
 ) -> bool:
     """Apply an adverse record to the records that it names, if its author is entitled to it.
 
-    Returns whether the adverse record had an effect.
+    A revocation or suspension strikes its subject. A report strikes an observation, marks a version whose input was
+    found wrong, and otherwise refuses its subject. Returns whether the adverse record had an effect.
     """
     hit = False
     for subject in record.header.subject:

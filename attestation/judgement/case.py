@@ -153,7 +153,6 @@ class Case:
     foreseen: frozenset[bytes] = frozenset()
 
     def speakers(self) -> ReportingRights:
-        """The facts that decide whether a report counts."""
         governance = self.governance
         return ReportingRights(
             governance.epoch, governance.taxonomy, governance.observers, self.links, governance.edition

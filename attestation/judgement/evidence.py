@@ -205,6 +205,7 @@ def _device_verdict(kind: Hardware, blob: bytes, context: VerifierContext) -> tu
 def _with_device(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AskRecords
 ) -> EvidenceResult:
+    """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does."""
     references = [record for record in held.references() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
     context = VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition)

@@ -28,7 +28,6 @@ class Explanation:
     """The judgement of an ask, and the sets of needs that would lift a deferral.
 
     Attributes:
-        judgement: the judgement of the case as it is.
         lifts: minimal sets of needs, the smallest first. Empty if no class is deferred, or if no need that can be
             supposed would help.
         complete: whether all sets of up to `LIFT_SET_MAX` needs were looked at within `LIFT_SEARCH_MAX`
@@ -55,15 +54,11 @@ def explain(case: Case) -> Explanation:
 
 
 def _deferred(judgement: Judgement) -> tuple[int, ...]:
-    """The classes that are deferred, by their index."""
     return tuple(i for i, judged in enumerate(judgement.classes) if judged.outcome.mode is Mode.DEFER)
 
 
 class _Search:
-    """The search for lifts. It tries small sets first, and sets of one size in the order of their bytes.
-
-    So every peer finds the same lifts.
-    """
+    """Tries small sets of needs first, and then in the order of their bytes, so every peer finds the same lifts."""
 
     def __init__(self, case: Case, deferred: tuple[int, ...]) -> None:
         self.lifts: list[tuple[Need, ...]] = []

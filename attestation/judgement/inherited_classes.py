@@ -4,6 +4,8 @@ A class that follows is added to the class that a policy gives the column. Rules
 so following only withholds more. A class ends if a policy's entry lists the column, or the owners release the output.
 The `column_classes` of the output's own entry count as if an input had brought them.
 
+An asset's *listing* is the `columns` of its entries, by exact name. Its *naming* is their `column_classes`.
+
 Spec: docs/spec/lineage.md section 6.
 """
 
@@ -62,11 +64,7 @@ class InheritedClasses:
     """The labels of each declared column that has some. If no column is declared, `classed` has the labels."""
 
     def undeclared(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
-        """The kinds of classed columns that an output may have if it declares no columns.
-
-        Args:
-            needed: the columns that the purpose names.
-        """
+        """The kinds of classed columns of an output that declares none. `needed` are the purpose's columns."""
         named = {column_key(name) for name in needed} if self.classed else set[bytes]()
         return tuple(
             ColumnFacts("", named=is_named, followed=(label,))
@@ -131,7 +129,10 @@ def _declared_labels(
     made_from: Mapping[bytes, set[bytes]],
     stated: ColumnsByLabel,
 ) -> dict[str, tuple[Label, ...]]:
-    """The labels of each declared column that has some."""
+    """The labels that each declared column inherits, by its name or its sources, and those that the intent states.
+
+    A column that a policy lists loses an inherited label if every policy that may have given the label lists it.
+    """
     own_listing = listing(governance, group.asset)
     if not (carried or stated or own_listing):
         return {}
@@ -380,11 +381,7 @@ def packed(
 ) -> tuple[ClassedColumns, ...]:
     """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
 
-    Args:
-        share: the bytes beyond which origins are left out.
-
-    Returns:
-        The entries. They can still be too many, if there are more classes than a state holds.
+    Beyond `share` bytes, origins are left out. The entries are still too many if a state cannot hold all classes.
     """
     left = {label: keys for label, keys in classed.items() if keys}
     entries = _entries(left, {})

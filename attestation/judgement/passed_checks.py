@@ -30,7 +30,6 @@ def checks_passed(
 
     Args:
         heard: relied records whose authors sign with keys in force.
-        speakers: the facts that decide whether an author may report on a version.
     """
     passed: dict[bytes, set[str]] = {version.id: set() for version in inputs}
     versions = {version.id: version for version in inputs}
@@ -48,7 +47,6 @@ def checks_passed(
 
 
 def _passed_in(record: AnyRecord) -> set[str]:
-    """The checks that a record says were passed."""
     if record.header.outcome != "passed":
         return set()
     names: Iterable[object] = ()

@@ -52,7 +52,6 @@ class Annotations:
     Attributes:
         given: name and value, unescaped; an annotation without a value has an empty one.
         actions: the actions that the scope of the rule admits.
-        problems: the problems that were found.
     """
 
     statement: RuleStatement

@@ -51,7 +51,7 @@ ATTRIBUTES: Final[dict[str, tuple[str, ...]]] = {
         "weight",
     ),
 }
-"""The attributes of the schema, for hints only. Rules are checked against the schema itself."""
+"""The attributes of the schema, for hints and the lint. Rules are checked against the schema itself."""
 ENTITY_TYPES: Final = ("Action", "Asset", "AuthorityClass", "Column", "DataClass", "Subject")
 
 LocatedProblem: TypeAlias = tuple[Token, str, str, str]
@@ -144,7 +144,6 @@ def _first_unexpected(statement: RuleStatement) -> Token:
 
 
 def _first_quoted(statement: RuleStatement, message: str) -> Token | None:
-    """The first token that a message quotes."""
     tokens = (statement.find(word) for word in re.findall(r"[`']([^`']+)[`']", message))
     return next((token for token in tokens if token is not None), None)
 

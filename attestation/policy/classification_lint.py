@@ -32,12 +32,7 @@ _NAMED_MAX: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """One statement of a policy that has no effect.
-
-    Attributes:
-        key: the place of the statement in the policy, e.g. `("assets", 0, "pattern")`.
-        hint: a suggested correction.
-    """
+    """One statement of a policy that has no effect. `key` is its place, such as `("assets", 0, "pattern")`."""
 
     key: Key
     code: str
@@ -165,7 +160,6 @@ def _covers(wider: str, path: str) -> bool:
 
 
 def _entry_content(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
-    """The content of an entry: the data class, the column that partitions the rows, and the classes of the columns."""
     return rule.data_class, rule.rows_by, {column.name: column.column_class for column in rule.classed()}
 
 
@@ -221,9 +215,7 @@ def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetR
 def _misspelt(named: Collection[str], used: Iterable[str]) -> dict[str, str]:
     """The classes that rules do not name and that differ from another one by a letter, each with that other one.
 
-    Args:
-        named: the classes that rules name.
-        used: the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
+    `used` has the class of each asset or column. If no rule names either of two, the rarer one is misspelt.
     """
     meant: dict[str, str] = {}
     known: dict[str, str] = {}

@@ -163,7 +163,6 @@ class CodeFacts:
         _check_names("code_reviews", self.reviews)
 
     def with_reviews(self, other: CodeFacts) -> CodeFacts:
-        """These facts, and the reviews of others."""
         return replace(
             self,
             reviewers=tuple(sorted({*self.reviewers, *other.reviewers})),

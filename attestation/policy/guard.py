@@ -57,8 +57,7 @@ class LintProblem:
     """One problem of a policy text, and its place.
 
     Attributes:
-        line: from 1.
-        column: from 1, in Unicode code points.
+        line, column: from 1. Columns count Unicode code points.
         code: stable; docs/spec/policy.md lists them.
         message: one sentence for a person.
         severity: a bundle with an error is not compiled; a warning is advice.
@@ -138,8 +137,7 @@ class RuleStatements:
 class EngineError(ComityError):
     """The engine failed, or could not be run. The error says nothing about the policy, so a voter abstains.
 
-    Attributes:
-        code: a stable code, e.g. `policy_engine_failed`.
+    Its `code`, such as `policy_engine_failed`, is stable.
     """
 
     def __init__(self, code: str, detail: str) -> None:

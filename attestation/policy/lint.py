@@ -193,12 +193,7 @@ def _is_on_columns(written: ParsedRule, rules: Iterable[ParsedRule]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Word:
-    """A name in a rule.
-
-    Attributes:
-        where: the attribute that the name is compared with, or the entity type.
-        kinds: the kinds of thing that it can be the name of.
-    """
+    """A name in a rule, of one of some `kinds`. `where` is its entity type, or the attribute it is compared with."""
 
     text: str
     token: Token

@@ -245,7 +245,6 @@ def first_problems(
 
 
 def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[DoubtText]:
-    """Code, message and hint of each doubt about one obligation on the assets of one entry."""
     if duty.entry is None or duty.obligation.code in VALUE_OBLIGATIONS:
         return
     position, entry = duty.entry
@@ -276,7 +275,7 @@ def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]
 
 
 def is_min_count(parameters: Mapping[str, Parameter]) -> bool:
-    """Whether the obligation `min_count` says what the bridge can do. Engines accept any obligation."""
+    """Whether the obligation `min_count` has the parameters that a step needs. Engines accept any obligation."""
     if set(parameters) != {"column", "least"}:
         return False
     column, least = parameters["column"], parameters["least"]

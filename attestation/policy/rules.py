@@ -62,7 +62,6 @@ class Rule:
 
     Attributes:
         actions: the actions whose evaluation the rule takes part in, by its scope.
-        effects: the effects of the rule on the outcome when it is satisfied.
         unconditional: every request of its actions satisfies it.
         facts: the attributes of the context that its conditions read.
         attributes: the attributes of entities that its conditions read.

@@ -47,11 +47,7 @@ _TRUTHS: Final = {*ATTRIBUTES["context"], "named"} - {*INTEGERS, *TEXTS, *SETS}
 
 @dataclass(frozen=True)
 class Premises:
-    """The assumptions about a request.
-
-    Attributes:
-        names: the published names. Only names that no other bundle can add limit the possible values.
-    """
+    """The assumptions about a request. Only published names that no other bundle can add to limit its values."""
 
     action: Action
     names: PolicyNames = PolicyNames()  # noqa: RUF009  # frozen
@@ -151,7 +147,7 @@ def constant(premises: Premises, condition: Expression) -> bool | None:
 
 
 def certain_from(state: State, premises: Premises, policy: Mapping[str, Any]) -> bool:
-    """Whether every request that a state admits satisfies a rule. The answer may be false although that is so."""
+    """Whether every request that a state admits satisfies a rule. False if the walk cannot prove it."""
     walk = _Walk(premises)
     return all(
         walk.scoped(state, variable, operator, entity, wanted=False) is None
@@ -398,7 +394,6 @@ _TURNED: Final[Mapping[str, tuple[str, bool, bool]]] = {
 
 
 def like_pattern(expression: Expression) -> Glob:
-    """The pattern of a `like`."""
     pattern: list[str | dict[str, str]] = expression["like"]["pattern"]
     return tuple(None if isinstance(part, str) else part["Literal"] for part in pattern)
 
@@ -411,10 +406,7 @@ def _joined(state: State, ways: Iterable[State | None]) -> State | None:
 
 
 def _key(expression: Expression) -> str:
-    """The name under which the state keeps an attribute.
-
-    `writer` is kept as `member`, because the writer of an output is its requester's organization.
-    """
+    """An attribute's key in a state. The writer of an output is its requester's organization, so both share a key."""
     name = attribute(expression)
     return "member" if name == "writer" else name
 

@@ -232,12 +232,7 @@ class PolicyNames:
     ) -> PolicyNames:
         """The names that the rules of a policy may use.
 
-        Args:
-            policy: the policy whose rules are checked.
-            taxonomy: the taxonomy of the policy's epoch, if it is known.
-            epoch: the epoch in which the policy is in force, if it is known.
-            others: the other policies of that epoch. Assets that they class may be inputs of assets that this policy
-                judges.
+        `others` are the other policies of its epoch: assets that they class may be inputs of this policy's assets.
         """
         policies = (policy, *others)
         rules = [rule for bundle in policies for rule in bundle.assets]
