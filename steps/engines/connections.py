@@ -66,13 +66,13 @@ class Target:
 
     def dataset(self) -> DatasetForm | None:
         """The place of the table; None if it does not exist."""
-        with self.engine.shielded(f"{self} cannot be looked at"), self.engine.transaction(writes=False):
+        with self.engine.reading(f"{self} cannot be looked at"):
             name = self.engine.found(self.name)
             return self.engine.dataset(name) if name is not None else None
 
     def has_rows(self, belongs: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
-        with self.engine.shielded(f"{self} cannot be read"), self.engine.transaction(writes=False):
+        with self.engine.reading(f"{self} cannot be read"):
             if not belongs or self.engine.found(self.name) is None:
                 return False
             return self.engine.has_rows(self.rows(belongs))
@@ -81,7 +81,7 @@ class Target:
         """The assets whose tables have one of these whole names in this engine, each with that name."""
         engine, last = self.engine, {name[-1].casefold() for name in names}
         meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
-        with engine.shielded("the tables of assets cannot be looked at"), engine.transaction(writes=False):
+        with engine.reading("the tables of assets cannot be looked at"):
             whole = {
                 asset: engine.found(name) for asset, name in meant.items() if name[-1].casefold() in last
             }

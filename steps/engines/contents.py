@@ -172,10 +172,7 @@ def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) 
     """
     if not media_type:
         return UNBOUND
-    with (
-        target.engine.shielded(f"{target} cannot be read", hides=False),
-        target.engine.transaction(writes=False),
-    ):
+    with target.engine.reading(f"{target} cannot be read"):
         return content_as(target, belongs, media_type)
 
 

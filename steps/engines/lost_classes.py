@@ -89,17 +89,15 @@ def followed(
     classes = [(entry.column_class, keys_in(entry.read), keys_in(entry.made)) for entry in permitted.classed]
     allowed = allowed_names([name for name, _ in lineage.columns], permitted, engine.folded)
     for name, sources in (column for column in lineage.columns if column[0] in allowed):
-        lost = [
-            (written <= withheld, given, min(classed))
-            for given, read, written in classes
-            if read
-            and written.isdisjoint(
-                {*_all_keys(name), exempting_key(permitted.asset, column_spelled(name)).hex()}
-            )
-            if (
-                classed := [source for source in sources if source == ALL_COLUMNS or _all_keys(source) & read]
-            )
-        ]
+        lost: list[tuple[bool, str, str]] = []
+        for data_class, read, written in classes:
+            if not read:
+                continue
+            if written & {*_all_keys(name), exempting_key(permitted.asset, column_spelled(name)).hex()}:
+                continue
+            classed = [source for source in sources if source == ALL_COLUMNS or _all_keys(source) & read]
+            if classed:
+                lost.append((written <= withheld, data_class, min(classed)))
         is_withheld, given, source = max(lost, default=(False, "", ""))
         if is_withheld:
             more.add(key_of(name))

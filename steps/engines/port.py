@@ -136,12 +136,13 @@ class Engine(ABC):
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         """Run one statement. Returns its rows, if it has any."""
 
+    def first_column(self, sql: str) -> list[Any]:
+        return [row[0] for row in self.run(sql)]
+
     def numbers(self, rows: str, expressions: Iterable[str]) -> list[int]:
         """The values of some aggregates over rows. A missing value is 0."""
-        return [
-            int(value or 0)
-            for value in self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
-        ]
+        row = self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
+        return [int(value or 0) for value in row]
 
     def count(self, rows: str) -> int:
         return self.numbers(rows, ["count(*)"])[0]
@@ -196,6 +197,12 @@ class Engine(ABC):
                 raise failure from None
             finally:
                 failure.__context__ = None
+
+    @contextmanager
+    def reading(self, what: str, *, hides: bool = False) -> Generator[None]:
+        """A `shielded` transaction that only reads."""
+        with self.shielded(what, hides=hides), self.transaction(writes=False):
+            yield
 
     # Columns
 

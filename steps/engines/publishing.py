@@ -51,8 +51,7 @@ def require_publishable(
         UnwritableError: the permit cannot be applied in this engine, or the table cannot be replaced.
         EngineFailedError: the engine fails.
     """
-    engine = target.engine
-    with engine.shielded(f"{target} cannot be looked at"), engine.transaction(writes=False):
+    with target.engine.reading(f"{target} cannot be looked at"):
         _replaceable_table(target, permitted or _WHOLE, parts)
 
 

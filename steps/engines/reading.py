@@ -20,7 +20,7 @@ def is_of_rows(media_type: str) -> bool:
 def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tuple[MeasuredVersion, object]:
     """As `recorded_content`, with the rows that were hashed."""
     engine = target.engine
-    with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):
+    with engine.reading(f"{target} cannot be read"):
         if engine.found(target.name) is None:
             raise FileMissingError(f"{target} does not exist")
         content = content_as(target, belongs, media_type) if media_type else UNBOUND
@@ -32,7 +32,7 @@ def some_rows(target: Target) -> object:
     from comity.steps.tables.column_values import ENGINE_ROWS
 
     engine = target.engine
-    with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
+    with engine.reading(f"{target} cannot be read", hides=True):
         if engine.found(target.name) is None:
             return None
         if engine.count(target.sql) <= ENGINE_ROWS:

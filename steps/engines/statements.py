@@ -65,7 +65,7 @@ def tables_read(target: Target, sql: str) -> set[Name]:
     tables = [table for kind, table in parts if kind == "Table" and table.name]
     named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
     whole_names: set[Name | None] = set()
-    with engine.shielded("the tables of the query cannot be looked at"), engine.transaction(writes=False):
+    with engine.reading("the tables of the query cannot be looked at"):
         for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -138,10 +138,8 @@ def look_after(
 
         def content_of(partition: str) -> MeasuredVersion:
             belongs = parts[partition]
-            hashes, nested = (
-                target.table.digest and bool(belongs or not partition),
-                None if belongs else children,
-            )
+            hashes = target.table.digest and bool(belongs or not partition)
+            nested = None if belongs else children
             return measured(engine, target.rows(belongs), is_applied=False, hashes=hashes, children=nested)
 
         contents = {key: content_of(key) for key in parts}
@@ -201,17 +199,14 @@ def _require_new_rows_seen(
         raise _refusal(problem, f"They are rows of no partition of this run. {cure}")
 
 
-def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
+def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManager[None]:
     """Begin a transaction for one look."""
     engine = target.engine
     require_hashable(target, permitted)
     if not engine.can_restrict and withholds(permitted):
         problem = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
         raise unwritable(NOT_ENFORCEABLE, f"{problem}. Return a data frame instead", asset=permitted.asset)
-    with ExitStack() as stack:
-        stack.enter_context(engine.shielded(f"{target} cannot be read", hides=withholds(permitted)))
-        stack.enter_context(engine.transaction(writes=False))
-        return stack.pop_all()
+    return engine.reading(f"{target} cannot be read", hides=withholds(permitted))
 
 
 def _load_id(engine: Engine, rows: str, which: str) -> str:
@@ -248,8 +243,9 @@ def _check_tables(
     children, tables = children_of(engine, name), list(_with_children(engine, name, others))
     if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
         staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
-        paths = ("", *children_of(engine, staged)) if staged else ()
-        tables += [pair for pair in _with_children(engine, staged, ()) if pair[0] in paths] if staged else ()
+        if staged:
+            paths = ("", *children_of(engine, staged))
+            tables += [(path, table) for path, table in _with_children(engine, staged, ()) if path in paths]
     stored = [_WrittenRows(engine, table, path) for path, table in tables]
     for rows in stored:
         if problem := excess_of(rows, as_met(permitted)):

@@ -126,9 +126,8 @@ def _numbers(column: Any) -> Iterable[Any]:
 def _exact_text(number: Decimal) -> str | None:
     """The digits of a number, if the nearest double stands for another number."""
     nearest = float(number)
-    if abs(nearest) >= WHOLE_MAX:
-        return None if Decimal(nearest) == number else _digits(number)
-    return None if Decimal(repr(nearest)) == number else _digits(number)
+    meant = Decimal(nearest) if abs(nearest) >= WHOLE_MAX else Decimal(repr(nearest))
+    return None if meant == number else _digits(number)
 
 
 def _digits(number: Decimal) -> str:

@@ -55,11 +55,10 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
         if actual is not None and not same_type(actual, wanted):
             message = f"the column {column!r} is of type {actual}; declared is {wanted}"
             raise unwritable("staged_type_differs", message, type=actual)
-    belongs = declared.belongs.items()
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
     for batch in result.parts_of(columns) if columns else ():
-        for column, wanted_rows in belongs:
+        for column, wanted_rows in declared.belongs.items():
             outsides[column] += outside_of(batch, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
         if outside:

@@ -6,7 +6,7 @@ versions is in place. The node decides at every read whether a version may be re
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.protocol.errors import DecodeError
@@ -28,12 +28,9 @@ class Generation:
 
     def follows(self, other: Generation | None) -> bool:
         """Whether this version was made after the other one. False if they belong to different coalitions or slots."""
-        return (
-            other is not None
-            and (self.coalition, self.member, self.asset, self.partition)
-            == (other.coalition, other.member, other.asset, other.partition)
-            and self.number > other.number
-        )
+        if other is None:
+            return False
+        return self == replace(other, number=self.number) and self.number > other.number
 
 
 def generation_of(sidecar: bytes) -> Generation | None:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import hashlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
@@ -56,6 +56,15 @@ class FileError(ComityError):
 
 class FileMissingError(FileError):
     """A file that is to be read is not there."""
+
+
+@contextmanager
+def disk_errors(what: str) -> Generator[None]:
+    """Turn an `OSError` into a `FileError`. `what` says what has failed."""
+    try:
+        yield
+    except OSError as exc:
+        raise FileError(f"{what}: {exc.strerror}") from exc
 
 
 class StorableTable(Protocol):
@@ -121,11 +130,9 @@ LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
 
 def with_older_rows(measurement: MeasuredVersion, *, kept: bool) -> MeasuredVersion:
     """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
-    return (
-        replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
-        if kept and measurement.media_type
-        else measurement
-    )
+    if kept and measurement.media_type:
+        return replace(measurement, media_type=measurement.media_type + OLDER_ROWS)
+    return measurement
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,11 +125,8 @@ class DuckDB(Engine):
         from comity.steps.tables.arrow import pa
 
         value, _ = self._value(rows, column)
-        return (
-            pa.table(self.connection.sql(f"select {value} from {rows} comity_rows limit 0"))
-            .column(0)
-            .combine_chunks()
-        )
+        empty = pa.table(self.connection.sql(f"select {value} from {rows} comity_rows limit 0"))
+        return empty.column(0).combine_chunks()
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         from comity.steps.tables.duckdb_types import reader_of
@@ -229,12 +226,7 @@ class DuckDB(Engine):
         return first[0] if first else None
 
     def beside(self, name: Name) -> list[str]:
-        return [
-            table
-            for (table,) in self.run(
-                f"select table_name from duckdb_tables() where {self._filter_on(name[:2])}"
-            )
-        ]
+        return self.first_column(f"select table_name from duckdb_tables() where {self._filter_on(name[:2])}")
 
     def obstacle(self, name: Name) -> str:
         if not self.run(f"select 1 from duckdb_tables() where {self._filter_on(name)}"):
@@ -258,10 +250,8 @@ class DuckDB(Engine):
         return f"a foreign key of {pointing[0][0]} points at it" if pointing else ""
 
     def required(self, name: Name) -> set[str]:
-        listed = self.run(
-            f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"
-        )
-        return {column for (column,) in listed}
+        sql = f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"
+        return set(self.first_column(sql))
 
     def dataset(self, name: Name) -> DatasetForm | None:
         ((path,),) = self.run(f"select path from duckdb_databases() where {self._filter_on(name[:1])}")
@@ -292,11 +282,8 @@ class DuckDB(Engine):
         super().replace(name, columns, staged, where)
 
     def create(self, name: Name, query: str) -> None:
-        databases = [
-            (self.folded(database),)
-            for (database,) in self.run("select database_name from duckdb_databases()")
-        ]
-        if tuple(map(self.folded, name[:-1])) in databases:
+        databases = self.first_column("select database_name from duckdb_databases()")
+        if tuple(map(self.folded, name[:-1])) in [(self.folded(database),) for database in databases]:
             # A new schema with the name of a database would make the name ambiguous.
             self.run(f"create table {self.named(name)} as {query}")
         else:

@@ -167,7 +167,7 @@ class Other(Engine):
             sql = f"select name from {self.named(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
         elif len(name) > 1:
             sql += f" where table_schema = {self.literal(name[-2])}"
-        return [table for (table,) in self.run(sql)]
+        return self.first_column(sql)
 
     def lacking(self, name: Name) -> str:
         del name

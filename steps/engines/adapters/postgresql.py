@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.port import (
+    BATCH_ROWS,
     LOWER,
     Computed,
     Engine,
@@ -25,8 +26,6 @@ from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import unwritable
 
-_BATCH_ROWS: Final = 50_000
-"""Distinct values that are in Python at a time."""
 _NAME_BYTES_MAX: Final = 63
 """The server cuts longer names, so that two of them may mean one table."""
 _VERSION_MIN: Final = 120_000
@@ -293,7 +292,7 @@ class PostgreSQL(Engine):
         query = f"select distinct {listed} from {rows} comity_rows"
         self._execute(f"declare {cursor} no scroll cursor with hold for {query}")
         try:
-            while batch := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
+            while batch := self._execute(f"fetch {BATCH_ROWS} from {cursor}")[1]:
                 keys = pa.array([row[0] for row in batch], pa.string())
                 if is_text:
                     yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
@@ -354,12 +353,9 @@ class PostgreSQL(Engine):
         return listed[0] if listed else None
 
     def beside(self, name: Name) -> list[str]:
-        return [
-            table
-            for (table,) in self.run(
-                f"select tablename from pg_tables where schemaname = {self.literal(name[1])}"
-            )
-        ]
+        return self.first_column(
+            f"select tablename from pg_tables where schemaname = {self.literal(name[1])}"
+        )
 
     def obstacle(self, name: Name) -> str:
         obstacles = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
@@ -369,8 +365,8 @@ class PostgreSQL(Engine):
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
             return f"a table and a schema with names of at most {_NAME_BYTES_MAX} bytes"
         schema = self.literal(name[-2]) if len(name) > 1 else "null"
-        rights = self.run(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
-        return ", and ".join(right for (right,) in rights)
+        rights = self.first_column(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
+        return ", and ".join(rights)
 
     def required(self, name: Name) -> set[str]:
         listed = self.run(
@@ -441,14 +437,11 @@ class PostgreSQL(Engine):
             self.run(statement)
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        table, listed = self.named(name), ", ".join(map(self.quote, columns))
         if staged[0] == "(" and not where:
-            self._replace_directly(self.named(name), ", ".join(map(self.quote, columns)), staged)
+            self._replace_directly(table, listed, staged)
             return
-        table, types, values = (
-            self.named(name),
-            self.columns(staged),
-            {column: self.quote(column) for column in columns},
-        )
+        types, values = self.columns(staged), {column: self.quote(column) for column in columns}
         for column, kind in self.run(
             _OTHER_TYPES.format(table=self.literal(table), staged=self.literal(staged))
         ):
@@ -463,7 +456,7 @@ class PostgreSQL(Engine):
                 )
         self.allow_deletes(table)
         self._execute(
-            f"delete from {table} where {where or 'true'}; insert into {table} ({', '.join(map(self.quote, columns))})"
+            f"delete from {table} where {where or 'true'}; insert into {table} ({listed})"
             f" overriding system value select {', '.join(values.values())} from {staged}"
         )
 

@@ -142,10 +142,9 @@ class Snowflake(Other):
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
-        rows = self.run(
+        return self.first_column(
             f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
         )
-        return [value for (value,) in rows]
 
     def found(self, name: Name) -> Name | None:
         whole = self._whole_name(name)

@@ -80,7 +80,7 @@ from comity.steps.storage.disk.locks import (
 )
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
 from comity.steps.storage.generations import Generation, generation_of, made_in, number_after
-from comity.steps.storage.port import FileError
+from comity.steps.storage.port import FileError, disk_errors
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class AssetFolder:
             FileError: the disk refuses.
         """
         beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
-        try:
+        with disk_errors(f"{path} cannot be written"):
             self._make_folder(path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             handle = os.open(beside, flags, self._modes.file)
@@ -188,8 +188,6 @@ class AssetFolder:
                 beside.unlink(missing_ok=True)
                 raise
             flush_folder(path.parent)
-        except OSError as exc:
-            raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
 
     def write_beside(self, path: Path, data: bytes | Path) -> Path:
         """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged.
@@ -220,7 +218,7 @@ class AssetFolder:
         Raises:
             FileError: the disk refuses.
         """
-        try:
+        with disk_errors(f"{target} cannot be written"):
             self._make_folder(target.parent)
             target.unlink(missing_ok=True)
             try:
@@ -229,8 +227,6 @@ class AssetFolder:
                 # Each file system says so with another error. If the disk refuses, the copy fails as well.
                 self.write(target, copy_of(OpenFile(source)))
                 take_rights(target, source)
-        except OSError as exc:
-            raise FileError(f"{target} cannot be written: {exc.strerror}") from exc
 
     def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs.
@@ -239,11 +235,9 @@ class AssetFolder:
             FileError: the disk refuses.
         """
         beside = _new_staged_path(path)
-        try:
+        with disk_errors(f"{path} cannot be written"):
             self._make_folder(beside.parent)
             lock = WriterLock(lock_of(beside))
-        except OSError as exc:
-            raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
         try:
             if salt:
                 self.write(salt_of(beside), salt, through=part_of(beside))
@@ -400,9 +394,8 @@ class AssetFolder:
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
         """Whether a version is in place or kept, or a later version is in place."""
-        generation = generation_of(sidecar)
         current = _generation_at(path)
-        if current is not None and current.follows(generation):
+        if current is not None and current.follows(generation_of(sidecar)):
             return True
         return any(_sidecar_at(file) == sidecar for file in (path, *kept_versions(path)))
 
@@ -509,12 +502,10 @@ def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
 
 def _staged(path: Path, ending: str) -> list[Path]:
     dated: list[tuple[int, Path]] = []
-    try:
+    with disk_errors(f"{path.parent} cannot be read"):
         for file in named_after(path, NEXT_FOLDER, ending):
             with contextlib.suppress(FileNotFoundError):
                 dated.append((file.lstat().st_mtime_ns, file))
-    except OSError as exc:
-        raise FileError(f"{path.parent} cannot be read: {exc.strerror}") from exc
     return [beside for _, beside in sorted(dated)]
 
 
@@ -525,11 +516,8 @@ def _alone_at(path: Path) -> Generator[None]:
     Raises:
         FileError: the disk refuses.
     """
-    try:
-        with alone_in(path.parent):
-            yield
-    except OSError as exc:
-        raise FileError(f"{path} cannot be put in place: {exc.strerror}") from exc
+    with disk_errors(f"{path} cannot be put in place"), alone_in(path.parent):
+        yield
 
 
 def is_rolled_back(version: Path) -> bool:
@@ -635,16 +623,13 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
     except OSError as exc:
         why = "it is a link, and none is followed" if exc.errno == errno.ELOOP else exc.strerror
         raise FileError(f"{path} cannot be read: {why}") from exc
-    try:
-        with os.fdopen(handle, "rb") as file:
-            status = os.fstat(file.fileno())
-            if not stat.S_ISREG(status.st_mode):
-                raise FileError(f"{path} is not a regular file")
-            if status.st_size > bytes_max:
-                raise FileError(f"{path} is larger than {bytes_max} bytes")
-            data = file.read(status.st_size + 1)
-    except OSError as exc:
-        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
+    with disk_errors(f"{path} cannot be read"), os.fdopen(handle, "rb") as file:
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode):
+            raise FileError(f"{path} is not a regular file")
+        if status.st_size > bytes_max:
+            raise FileError(f"{path} is larger than {bytes_max} bytes")
+        data = file.read(status.st_size + 1)
     if len(data) > status.st_size:
         raise FileError(f"{path} grows while it is read")
     return ReadFile(path, data, hashlib.sha256(data).hexdigest())

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
 from comity.steps.storage.duckdb.attaching import connect
-from comity.steps.storage.port import FileError
+from comity.steps.storage.port import FileError, disk_errors
 
 Connection: TypeAlias = Any
 """A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""
@@ -176,12 +176,10 @@ def _connect_when_free(
 def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connection:
     is_new = writes and not path.exists()
     if is_new:
-        try:
+        with disk_errors(f"{path} cannot be made"):
             path.parent.mkdir(modes.folder, parents=True, exist_ok=True)
-        except OSError as exc:
-            raise FileError(f"{path} cannot be made: {exc.strerror}") from exc
     log = _log_of(path)
-    try:
+    with disk_errors(f"{path} cannot be made private"):
         if log.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
             take_rights(log, path)
@@ -194,8 +192,6 @@ def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connecti
             # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
             log.touch(PRIVATE.file)
             take_rights(log, path)
-    except OSError as exc:
-        raise FileError(f"{path} cannot be made private: {exc.strerror}") from exc
     return connection
 
 

@@ -23,7 +23,7 @@ from comity.steps.storage.disk.file_system import PRIVATE, flush_folder
 from comity.steps.storage.duckdb import versions
 from comity.steps.storage.duckdb.connection import Connection, catalog_of, opened, transaction
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.port import FileError, Slot
+from comity.steps.storage.port import FileError, Slot, disk_errors
 from comity.steps.tables.duckdb_types import literal, quoted
 
 
@@ -100,10 +100,8 @@ def delete_tables(client: NodeClient, old: Sequence[OldTables]) -> int:
     """
     for database in sorted({database for version in old for database in version.tables}):
         here = [version for version in old if database in version.tables]
-        try:
+        with disk_errors(f"{database} cannot be written anew"):
             _write_without(database, here)
-        except OSError as exc:
-            raise FileError(f"{database} cannot be written anew: {exc.strerror}") from exc
     for version in old:
         client.deleted(DeletionForm(version.version.actuation, "store", len(version.places())))
     return sum(len(version.places()) for version in old)

@@ -304,7 +304,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return _verified(staged, result_in(table), table, permitted, declared)
 
     def describe(self, staged: StagedTable) -> MeasuredVersion:
-        return _measured(staged, 0, [])
+        return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, 0, [])
 
     def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
         with self._changed() as change:
@@ -539,14 +539,9 @@ def _only_staged(versions: list[Version]) -> list[Version]:
 def _verified(
     staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: DeclaredColumns
 ) -> MeasuredVersion:
-    names = require_within(result, permitted)
-    return replace(
-        _measured(staged, len(table), names), subjects=require_declared(result, table.schema, declared)
-    )
-
-
-def _measured(staged: StagedTable, rows: int, names: list[str]) -> MeasuredVersion:
-    return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, rows, names)
+    digest, names, rows = staged.digest, require_within(result, permitted), len(table)
+    subjects = require_declared(result, table.schema, declared)
+    return MeasuredVersion(digest.digest, digest.size, digest.media_type, rows, names, subjects=subjects)
 
 
 def _now_ms() -> int:

@@ -336,10 +336,8 @@ def _has_bucket(files: Any, root: str) -> bool:
     def is_missing(look: Any) -> bool:
         try:
             look(root.partition("/")[0])
-        except FileNotFoundError:
-            return True
-        except Exception:  # noqa: BLE001  # this organization may not know; each store says so in its own way
-            return False
+        except Exception as exc:  # noqa: BLE001  # this organization may not know; each store says so in its own way
+            return isinstance(exc, FileNotFoundError)
         return False
 
     # Google's package finds no information about an empty bucket either.

@@ -15,7 +15,7 @@ from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailab
 from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
 from comity.steps.storage.exchange.shared_locations import SharedLocations
 from comity.steps.storage.generations import made_in
-from comity.steps.storage.port import FileError
+from comity.steps.storage.port import FileError, disk_errors
 
 
 def delete_copies(
@@ -109,12 +109,10 @@ def _unlink(root: Path, path: Path) -> bool:
     # A link in a shared folder could lead to the organization's own files.
     if not path.parent.resolve().is_relative_to(root.resolve()):
         raise FileError(f"{path} is out of date, and is not deleted: a link leads out of {root}")
-    try:
+    with disk_errors(f"{path} is out of date, and cannot be deleted"):
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
             was_there = True
         sidecar_of(path).unlink(missing_ok=True)
         flush_folder(path.parent)
-    except OSError as exc:
-        raise FileError(f"{path} is out of date, and cannot be deleted: {exc.strerror}") from exc
     return was_there

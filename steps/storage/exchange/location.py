@@ -36,7 +36,7 @@ from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_o
 from comity.steps.storage.disk.locks import alone_in
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
-from comity.steps.storage.port import FileError
+from comity.steps.storage.port import FileError, disk_errors
 from comity.steps.tables.open_file import OpenFile
 
 LISTED_MAX: Final = 1_000_000
@@ -133,12 +133,10 @@ def copying_alone(own: Path) -> Generator[None]:
     """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
     # Use a separate lock. A slow network must not block the organization's own versions.
     turn = own.parent / NEXT_FOLDER
-    try:
+    with disk_errors(f"{own} cannot be copied"):
         turn.mkdir(PRIVATE.folder, exist_ok=True)
         with alone_in(turn):
             yield
-    except OSError as exc:
-        raise FileError(f"{own} cannot be copied: {exc.strerror}") from exc
 
 
 def _large_content(own: Path, sidecar: bytes) -> WriteContent | None:

@@ -131,7 +131,7 @@ class PartnerCopies:
         """
         local = all(isinstance(exchange, FolderExchange) for exchange in self.shared.locations.values())
         if not local:
-            self._note(b"")
+            self.note_due()
         wildcard: WildcardCopy | None = None
         refused: list[TermForm] = []
         old: set[OldVersion] = set()
@@ -274,9 +274,9 @@ class PartnerCopies:
         for exchange in self.shared.locations.values():
             if isinstance(exchange, FolderExchange):
                 there = exchange.sidecar(self.name)
-                if _actuation_id(there) != _actuation_id(sidecar) and (
-                    there is not None or recovered or exchange.has(self.name)
-                ):
+                if _actuation_id(there) == _actuation_id(sidecar):
+                    continue
+                if there is not None or recovered or exchange.has(self.name):
                     return True
             elif recovered:
                 return True

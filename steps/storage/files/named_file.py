@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar, Self
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput
 from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
@@ -21,7 +21,7 @@ from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.port import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.storage.store import VERSIONS_MAX
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import unwritable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,9 +70,7 @@ def require_whole(permitted: PermittedOutput) -> None:
         message = (
             f"{permitted.asset} is permitted only in part, or as a table, and only tables can be held to that"
         )
-        raise UnwritableError(
-            TermForm("restriction_not_enforceable", {"asset": permitted.asset}, message=message)
-        )
+        raise unwritable("restriction_not_enforceable", message, asset=permitted.asset)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

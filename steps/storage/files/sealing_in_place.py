@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -78,11 +78,7 @@ class Sealer:
         """
         where = location("the place", place)
         bucket = BucketExchange(where) if "://" in where else None
-        names = (
-            list(bucket.names())
-            if bucket
-            else [str(path) for path in beside_sidecars(_folder(where), _BESIDE)]
-        )
+        names = list(bucket.names() if bucket else map(str, beside_sidecars(_folder(where), _BESIDE)))
         for number, name in enumerate(names):
             on_progress("sealing", number, len(names))
             with _noting_problems(self.done):
@@ -94,11 +90,10 @@ class Sealer:
 
     def _to_seal(self, where: str, sidecars: list[bytes], *, is_clear: bool) -> Actuation | None:
         """A version among some of one partition that a policy seals; None if there is none."""
-        bodies = {
-            decode_sidecar(sidecar).actuation.hex(): record[1]
-            for sidecar in sidecars
-            if (record := made_in(sidecar))
-        }
+        bodies: dict[str, Actuation] = {}
+        for sidecar in sidecars:
+            if record := made_in(sidecar):
+                bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
         own = [version for version, body in bodies.items() if body.asset.startswith(f"{self.member}/")]
         known = self.client.sealed_versions(own)
         if is_clear and own and known.unknown == own:
@@ -206,9 +201,8 @@ def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
             raise FileError(f"{path} was replaced meanwhile: run the command again")
 
     partial = path.with_name(f".{before.st_ino:x}.partial")
-    with suppress(FileNotFoundError):
-        # A command that was killed has left it.
-        partial.unlink()
+    # A command that was killed may have left it.
+    partial.unlink(missing_ok=True)
     AssetFolder(path.parent, shared=False).write(path, write, through=partial)
 
 

@@ -60,6 +60,7 @@ from comity.steps.storage.port import (
     Storage,
     StoredVersion,
     WrittenFile,
+    disk_errors,
 )
 from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError, unwritable
 from comity.steps.tables.open_file import OpenFile
@@ -150,10 +151,8 @@ class StagedFile:
 
 def _state_of(path: Path) -> tuple[int, int, int]:
     """Raises: FileError: the file is gone."""
-    try:
+    with disk_errors(f"{path} cannot be read"):
         status = path.lstat()
-    except OSError as exc:
-        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
@@ -352,11 +351,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 declared.subject,
             }
             texts = described(data, wanted, adopted=adopted)
-            result, schema, rows = (
-                Result(texts.names, lambda some: [texts.some.select(some)]),
-                None,
-                texts.rows,
-            )
+            result = Result(texts.names, lambda some: [texts.some.select(some)])
+            schema, rows = None, texts.rows
         else:
             table = ParquetTable(large.opened if large is not None else data)
             result, schema, rows = Result(table.columns, table.rows_of), table.schema, len(table)
@@ -365,16 +361,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
                 # All of it can be read.
                 pass
         names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
-        return MeasuredVersion(
-            staged.digest,
-            staged.size,
-            MEDIA_TYPES[self.form],
-            rows,
-            names,
-            subjects=subjects,
-            seal=staged.seal,
-            salted=bool(staged.prepared.salt),
-        )
+        content = replace(self.describe(staged), rows=rows, columns=names, subjects=subjects)
+        return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))
 
     def describe(self, staged: StagedFile) -> MeasuredVersion:
         return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())

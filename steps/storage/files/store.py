@@ -140,12 +140,8 @@ class Files(Store):
         content, file = found.content, found.content.plain
         if isinstance(file, LargeFile):
             return ParquetTable(file.opened)
-        if (
-            content.opened is not None
-            and not partners
-            and content.form == "parquet"
-            and file.size >= LARGE_FILE_BYTES
-        ):
+        is_large = content.form == "parquet" and file.size >= LARGE_FILE_BYTES
+        if is_large and content.opened is not None and not partners:
             return ParquetTable(file.data)
         bounds = ReadBounds(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
@@ -197,13 +193,11 @@ class Files(Store):
         file = found.content.file
         # A version that was made in a preview or in another way is not for partners.
         copies = self.copies(member, slot) if file.path == self.in_place.path(slot) else None
+        if copies is None or not found.sidecar:
+            return NOT_PUBLISHED
         # The reading process may not be allowed to publish. The next write publishes, too.
         with contextlib.suppress(FileError):
-            if (
-                copies is not None
-                and found.sidecar
-                and copies.are_due(found.sidecar, recovered=found.recovered)
-            ):
+            if copies.are_due(found.sidecar, recovered=found.recovered):
                 # Publish the version that was read, not the current file: a later version may have replaced it.
                 data = file.data if isinstance(file, ReadFile) else None
                 return copies.make(client(), found.actuation, data, found.sidecar)
