@@ -34,11 +34,7 @@ _PARENT: Final = "_dlt_parent_id"
 
 
 class EngineRows(Result):
-    """Rows in an engine, as a result. A column without values only keeps the shape of its table.
-
-    Attributes:
-        types: the columns, with the engine's names of their types.
-    """
+    """Rows in an engine, as a result. A column without values only keeps the shape of its table."""
 
     def __init__(self, engine: Engine, rows: str, origin: Rows, what: str = "the table") -> None:
         self.engine, self.source, self.types = engine, rows, engine.columns(rows)

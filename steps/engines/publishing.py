@@ -184,7 +184,7 @@ def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
 
 
 def _fits(engine: Engine, new: str, old: str) -> bool:
-    """Whether a column keeps the values of a type. Engines refuse a text or a whole number that is too long."""
+    """Whether the types are equal, both texts, or both whole numbers. Engines refuse such values if too long."""
     return new == old or (engine.kind(new) == engine.kind(old) and engine.kind(new) in ("text", "whole"))
 
 

@@ -326,7 +326,7 @@ def too_few(
 def _require_numbers(
     engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[CountObligation]
 ) -> None:
-    """Refuse counts that are no numbers. Engines differ in the texts and times that they take for a number."""
+    """Refuse counts that are not numbers. Engines differ in the texts and times that they take for a number."""
     for name in (obliged.column for obliged in obligations if obliged.code == MIN_COUNT):
         if (kind := engine.kind(types[name])) == "text":
             from comity.steps.permits.restriction import numbers_in

@@ -64,11 +64,9 @@ class TableBefore:
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
     """Check that a look at a table could confirm its permit.
 
-    Args:
-        declared: the columns that the step says it writes.
-
     Raises:
-        UnwritableError: it could not, or the permit withholds a declared column.
+        UnwritableError: the permit has obligations about values, groups by a withheld column, or withholds a column
+            that the step has `declared`.
     """
     cure = "Hand Comity a comity.Query or a data frame"
     if changes_values(permitted) or withheld_groups(permitted):
@@ -179,7 +177,11 @@ def _require_new_rows_seen(
     parts: Mapping[str, PartitionFilter],
     before: TableBefore,
 ) -> None:
-    """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile."""
+    """Refuse signs that the step has written outside of its partitions. Other runs may write theirs meanwhile.
+
+    One sign is an empty partition while the rows outside have become more. The other is that those rows break an
+    obligation, if a partition is empty or if they met the obligations before.
+    """
     engine, written = target.engine, before.written or list(parts.values())
     if not all(written):
         return
@@ -200,7 +202,7 @@ def _require_new_rows_seen(
 
 
 def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManager[None]:
-    """Begin a transaction for one look."""
+    """A transaction for one look, unless the permit needs a digest or a check that this table cannot have."""
     engine = target.engine
     require_hashable(target, permitted)
     if not engine.can_restrict and withholds(permitted):

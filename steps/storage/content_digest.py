@@ -151,11 +151,6 @@ class _Hashing:
         self._above: list[int] = []
 
     def take(self, value: object) -> None:
-        """Hash one part.
-
-        Raises:
-            UnhashableError: there are too many parts, or the value contains itself.
-        """
         self.left -= 1
         if self.left < 0:
             raise UnhashableError(f"the value has more than {PARTS_MAX:,} parts")

@@ -69,8 +69,5 @@ def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
 
 
 def number_after(last: int, generation: Generation | None) -> int:
-    """The number for a version that a store adds after the last one.
-
-    It is the version's generation, or the next number if the generation is not higher than the last number.
-    """
+    """The number of a store's next version: its generation, but at least one more than the last number."""
     return max(last + 1, generation.number if generation is not None else 0)

@@ -24,12 +24,7 @@ C = TypeVar("C")
 
 
 class NotAdmittedError(FileError):
-    """The node does not admit a version that was read.
-
-    Attributes:
-        causes: why.
-        digest: the digest of the version.
-    """
+    """The node does not admit the version that was read, which has this digest."""
 
     def __init__(self, message: str, causes: list[TermForm], digest: str) -> None:
         super().__init__(message)
@@ -104,12 +99,11 @@ def admitted(
     ask: Callable[[StoredVersion[C]], ReadAnswer],
     folder: str = IN_PLACE,
 ) -> StoredVersion[C]:
-    """The version of one partition that the node admits, with its record.
+    """The first version of a partition that the node admits (`ask`), with its record.
 
-    Args:
-        ask: asks the node about a version.
-        folder: where the work keeps its results (`kept_in`). A version that earlier work has put there is
-            preferred, if the node admits it.
+    The order is: the version in the work's separate `folder` (`kept_in`), the one in place, one that has just replaced
+    it, the one to which the node has rolled back, and a recorded one that is still staged. The last two are put in
+    place. A partner's asset is only looked for in place.
 
     Raises:
         NotAdmittedError: the node admits no version.
@@ -208,11 +202,7 @@ def _is_unknown(answer: ReadAnswer) -> bool:
 
 
 def decoded_sidecar(sidecar: str) -> bytes:
-    """The bytes of a sidecar that the node gave.
-
-    Raises:
-        FileError: it is not base64.
-    """
+    """The bytes of a sidecar that the node gave in base64. Other text raises `FileError`."""
     try:
         return base64.b64decode(sidecar, validate=True)
     except ValueError as exc:

@@ -88,7 +88,6 @@ class Slot:
         return "/".join(self.path)
 
     def words(self) -> str:
-        """The name of the slot, for people."""
         return words_of(self.name, self.partition)
 
 
@@ -146,7 +145,7 @@ class StoredVersion(Generic[C]):
         rows: the number of rows in its record, if it was verified.
         actuation: the id of that record.
         sealed: its heading, and a function that opens it with its key, while it is sealed. Until then, `digest` and
-            `size` are only the word of the file.
+            `size` are unverified.
     """
 
     content: C
@@ -178,7 +177,10 @@ class WrittenFile(CsvSettings):
 
 
 class Storage(ABC, Generic[P, S]):
-    """A store of versions. `P` is a table in the store's own form, and `S` describes a staged version."""
+    """A store of versions. `P` is a table in the store's own form, and `S` describes a staged version.
+
+    Methods raise `FileError` if the disk refuses, or if a table or version cannot be read.
+    """
 
     __slots__ = ()
 
@@ -197,11 +199,7 @@ class Storage(ABC, Generic[P, S]):
         return nullcontext(self)
 
     def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
-        """The given slots that may have staged versions.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """The given slots that may have staged versions."""
         return slots
 
     def expecting(self, slots: Sequence[Slot]) -> Self:
@@ -215,7 +213,6 @@ class Storage(ABC, Generic[P, S]):
 
         Raises:
             ConfigError: a name cannot be used.
-            FileError: the disk refuses.
         """
 
     @abstractmethod
@@ -238,7 +235,6 @@ class Storage(ABC, Generic[P, S]):
         show that it meets it, `beyond` of the result says why, and `verify` raises that error.
 
         Raises:
-            FileError: the table cannot be read.
             UnwritableError: the store does not accept the table.
         """
 
@@ -253,11 +249,7 @@ class Storage(ABC, Generic[P, S]):
 
     @abstractmethod
     def stage(self, slot: Slot, prepared: P) -> S:
-        """Write a prepared table where no reader looks.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Write a prepared table where no reader looks."""
 
     @abstractmethod
     def verify(self, staged: S, permitted: PermittedOutput, declared: DeclaredColumns) -> MeasuredVersion:
@@ -265,7 +257,6 @@ class Storage(ABC, Generic[P, S]):
 
         Raises:
             UnwritableError: the version was changed, has more than the permit allows, or breaks its declaration.
-            FileError: the version cannot be read.
         """
 
     @abstractmethod
@@ -289,9 +280,6 @@ class Storage(ABC, Generic[P, S]):
 
         The versions after it are rolled back, and do not count among the versions that are kept. Returns whether the
         store has the version: true if it is already in place, false if it cannot be read.
-
-        Raises:
-            FileError: the disk refuses.
         """
 
     @abstractmethod
@@ -315,7 +303,6 @@ class Storage(ABC, Generic[P, S]):
 
         Raises:
             FileMissingError: there is no version.
-            FileError: the version cannot be read.
         """
 
     @abstractmethod
@@ -328,18 +315,11 @@ class Storage(ABC, Generic[P, S]):
 
         That process may still be running, and the record may belong to another staged version with the same content.
         So a writer that may still be running keeps its staged version.
-
-        Raises:
-            FileError: the disk refuses.
         """
 
     @abstractmethod
     def sweep(self, slot: Slot, staged: StoredVersion[Any]) -> None:
-        """Delete a staged version that the node does not know, if its writer must have ended.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Delete a staged version that the node does not know, if its writer must have ended."""
 
 
 def portions(new: Iterable[T], prepared: Callable[[T], StorableTable]) -> Iterator[list[T]]:

@@ -89,7 +89,6 @@ class Other(Engine):
         return f"cast({value} as {types[kind]})"
 
     def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        """Run one statement, and yield its rows."""
         with closing(self.connection.cursor()) as cursor:
             cursor.execute(sql)
             while (self.drivers or cursor.description) and (rows := cursor.fetchmany(BATCH_ROWS)):

@@ -283,7 +283,7 @@ class PostgreSQL(Engine):
         return f"""(coalesce('=' || cast(comity_rows.{self.quote(column)} as text), '') collate "C")"""
 
     def _keys_and_values(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
-        """Yield pairs of arrays: distinct keys of a column, and the value of each."""
+        """Yield pairs of arrays: the distinct `_key` texts of a column, and the value of each."""
         from comity.steps.tables.arrow import pa, pc
 
         kind, key, cursor = self.columns(rows)[column], self._key(column), new_name()

@@ -35,7 +35,7 @@ from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 LEASE_SECONDS = 30.0
-"""A staging table whose writer gives no sign for so long is a leftover. A writer gives six signs in that time."""
+"""A staging table without a heartbeat for so long is a leftover. Its writer sends six heartbeats in that time."""
 TASK_ROWS = 250_000
 """Row hashes that a task keeps in memory, in about 60 MB."""
 _GROUPS: Final = 16**3

@@ -117,6 +117,8 @@ _PART_BYTES: Final = 1_048_576
 class AssetFolder:
     """A directory that assets are kept in. If it is shared, other users of the machine can read the files.
 
+    Each method that writes raises `FileError` if the disk refuses.
+
     Attributes:
         versions: how many versions before the newest are kept of each file.
         group: whether the group of the folder can read the files.
@@ -163,9 +165,6 @@ class AssetFolder:
 
         Args:
             through: the path that is written first; by default it has a random name.
-
-        Raises:
-            FileError: the disk refuses.
         """
         beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
         with disk_errors(f"{path} cannot be written"):
@@ -190,11 +189,7 @@ class AssetFolder:
             flush_folder(path.parent)
 
     def write_beside(self, path: Path, data: bytes | Path) -> Path:
-        """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged."""
         beside = _new_staged_path(path)
         if isinstance(data, bytes):
             self.write(beside, data)
@@ -213,11 +208,7 @@ class AssetFolder:
             set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP.folder)
 
     def _link(self, source: Path, target: Path) -> None:
-        """Link a file to a second path. It is copied if the file system has no links, or no more of them.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Link a file to a second path. It is copied if the file system has no links, or no more of them."""
         with disk_errors(f"{target} cannot be written"):
             self._make_folder(target.parent)
             target.unlink(missing_ok=True)
@@ -229,11 +220,7 @@ class AssetFolder:
                 take_rights(target, source)
 
     def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
-        """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
         beside = _new_staged_path(path)
         with disk_errors(f"{path} cannot be written"):
             self._make_folder(beside.parent)
@@ -252,9 +239,6 @@ class AssetFolder:
         """Put recorded versions in place: pairs of staged bytes and sidecar, the oldest first.
 
         Returns whether there were any.
-
-        Raises:
-            FileError: the disk refuses.
         """
         _delete_leftovers(path)
         if not unfinished(path, sidecars=True):
@@ -267,9 +251,6 @@ class AssetFolder:
 
         If a later version is already in place, this version joins the versions that are kept. Another process may have
         done all of this already. Returns whether the version, or a later one, is there.
-
-        Raises:
-            FileError: the disk refuses.
         """
         with _alone_at(path):
             if not beside.exists():
@@ -282,9 +263,6 @@ class AssetFolder:
         """Put a recorded version in place as a copy.
 
         The staged file with the same bytes stays for its writer, which may still be running.
-
-        Raises:
-            FileError: the disk refuses.
         """
         with _alone_at(path):
             generation = generation_of(sidecar)
@@ -296,9 +274,6 @@ class AssetFolder:
         """Put a kept version with a digest (hex) and its sidecar back in place. Returns whether it is kept.
 
         The versions after it are rolled back. They are kept as well, but do not count among the others.
-
-        Raises:
-            FileError: the disk refuses.
         """
         if not kept_versions(path):
             return False
@@ -323,11 +298,7 @@ class AssetFolder:
         return False
 
     def keep_result(self, path: Path, digest: str) -> None:
-        """Keep the version of a file with a digest (hex) in `results_folder`, if the version is still there.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Keep the version of a file with a digest (hex) in `results_folder`, if the version is still there."""
         kept = results_folder(path) / digest
         with _alone_at(path):
             newest, there = sealed_at(path), sealed_at(kept)
@@ -445,7 +416,6 @@ class AssetFolder:
 
 
 def sidecar_of(path: Path) -> Path:
-    """The path of a file's sidecar."""
     return path.with_name(path.name + SIDECAR_ENDING)
 
 
@@ -476,7 +446,6 @@ def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:
 
 
 def _new_staged_path(path: Path) -> Path:
-    """A new path for a staged version of a file."""
     return path.parent / NEXT_FOLDER / f"{short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
 
 
@@ -492,7 +461,7 @@ def _delete_leftovers(path: Path) -> None:
 def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
     """Whether the writer of a staged file has ended.
 
-    If its lock does not tell, the age of `dated` decides: by default that of the staged file.
+    If its lock does not tell, it has once `dated`, by default the staged file, is older than `LEFT_OVER_S`.
     """
     left = is_left(lock_of(beside))
     with contextlib.suppress(OSError):
@@ -511,17 +480,12 @@ def _staged(path: Path, ending: str) -> list[Path]:
 
 @contextlib.contextmanager
 def _alone_at(path: Path) -> Generator[None]:
-    """Lock the folder of a file, so that no other process moves versions in it.
-
-    Raises:
-        FileError: the disk refuses.
-    """
+    """Lock the folder of a file, so that no other process moves versions in it."""
     with disk_errors(f"{path} cannot be put in place"), alone_in(path.parent):
         yield
 
 
 def is_rolled_back(version: Path) -> bool:
-    """Whether a kept version was rolled back."""
     return _rollback_mark(version).exists()
 
 
@@ -530,12 +494,11 @@ def _rollback_mark(version: Path) -> Path:
 
 
 def _generation_at(path: Path) -> Generation | None:
-    """The generation that a file's sidecar states; None if there is none."""
     return generation_of(_sidecar_at(path) or b"")
 
 
 def _is_same(path: Path, kept: Path) -> bool:
-    """Whether a kept version is the one that is in place: both have the same sidecar."""
+    """Whether both files have a sidecar, and it is the same."""
     sidecar = _sidecar_at(path)
     return sidecar is not None and sidecar == _sidecar_at(kept)
 
@@ -563,7 +526,6 @@ def _sidecar_at(path: Path) -> bytes | None:
 
 
 def _has_same_bytes(path: Path, file: VersionFile) -> bool:
-    """Whether a file has the same bytes as one that was read."""
     if isinstance(file, ReadFile) and sealed_at(path) is None:
         return holds(path, file.data)
     there = _readable(path)
@@ -669,11 +631,7 @@ def actuation_beside(path: Path) -> Actuation | None:
 
 
 def read_own(path: Path) -> VersionFile | None:
-    """Hash a file in the organization's own folder. A large one stays on disk. Returns None if it does not exist.
-
-    Raises:
-        FileError: as `read_file`.
-    """
+    """As `read_whole`, for the organization's own folder: a large file is hashed, and stays on disk."""
     if (sealed := sealed_at(path)) is not None:
         return sealed
     # If a large file cannot be read, `read_file` says why.

@@ -124,11 +124,7 @@ def take_group(file: Path, folder: Path) -> None:
 
 
 def make_private(folder: Path) -> None:
-    """Make a folder that no other user can enter, whatever is written into it.
-
-    Raises:
-        OSError: the disk refuses.
-    """
+    """Make a folder that no other user can enter, whatever is written into it."""
     folder.parent.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
     folder.mkdir(PRIVATE.folder, exist_ok=True)
     set_mode(folder, PRIVATE.folder)

@@ -84,11 +84,7 @@ class WriterLock:
     """
 
     def __init__(self, path: Path) -> None:
-        """Take the lock, which is a file of its own. Its folder has to exist.
-
-        Raises:
-            OSError: the disk refuses.
-        """
+        """Take the lock, which is a file of its own. Its folder has to exist."""
         self._handle = -1
         self._path = path
         while self._handle < 0:
@@ -146,11 +142,7 @@ def _machine() -> bytes:
 
 
 def take_away(staged: Path) -> None:
-    """Delete a staged file, and the files that its writer has put next to it.
-
-    Raises:
-        OSError: the disk refuses.
-    """
+    """Delete a staged file, and the files that its writer has put next to it."""
     for path in (staged, part_of(staged), salt_of(staged), lock_of(staged)):
         path.unlink(missing_ok=True)
 

@@ -65,11 +65,7 @@ class DatabaseBusyError(FileError):
 
 
 def require_duckdb() -> Any:
-    """Import the `duckdb` library.
-
-    Raises:
-        ConfigError: it is not installed; the message says what to install.
-    """
+    """Import `duckdb`, or raise a `ConfigError` that says what to install."""
     if importlib.util.find_spec("duckdb") is None:
         raise ConfigError(
             "tables in DuckDB need duckdb. Install it from where Comity was installed:"
@@ -108,11 +104,7 @@ def opened(
 
 @contextlib.contextmanager
 def translated(path: Path) -> Generator[None]:
-    """Turn DuckDB's errors within the context into a `FileError` that names the database.
-
-    Raises:
-        FileError: it raised something.
-    """
+    """Turn DuckDB's errors within the context into a `FileError` that names the database."""
     try:
         yield
     except require_duckdb().Error as exc:

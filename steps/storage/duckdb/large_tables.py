@@ -44,7 +44,6 @@ class StoredTable:
 
     @property
     def schema(self) -> Any:
-        """The schema of the columns."""
         from comity.steps.tables.kept_types import in_utc
 
         return in_utc(self._reader("*", "LIMIT 0").schema.empty_table()).schema

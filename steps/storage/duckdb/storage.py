@@ -189,12 +189,6 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             yield replace(self, change=change)
 
     def require_place(self, *slots: Slot) -> None:
-        """Check that assets can be kept here under their names.
-
-        Raises:
-            ConfigError: they cannot.
-            FileError: the database cannot be read.
-        """
         for slot in slots:
             if not slot.partition.isprintable():
                 raise ConfigError(
@@ -443,7 +437,6 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             yield from map(self._stored_version, tables)
 
     def _readable(self, connection: Connection, version: Version) -> KeptTable | None:
-        """Read a version. Returns None if it cannot be read."""
         try:
             with translated(self.path):
                 return _read_version(connection, version, None)
@@ -451,11 +444,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             return None
 
     def _require_catalog(self, slot: Slot) -> None:
-        """Check that DuckDB can tell the database, which it names after its file, from the schemas in it.
-
-        Raises:
-            ConfigError: it cannot, or a part of the asset's key cannot be the name of a table.
-        """
+        """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
         schema, catalog = shown_as(slot.path).schema, catalog_of(self.path)
         for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
@@ -526,7 +515,6 @@ def _read_version(connection: Connection, version: Version, folder: Path | None)
 
 
 def _current_among(versions: list[Version]) -> Version | None:
-    """The current one of all versions of a slot."""
     return next((entry for entry in reversed(versions) if entry.number and not entry.rolled_back), None)
 
 

@@ -162,11 +162,7 @@ def are_here(connection: Connection) -> bool:
 
 
 def make(connection: Connection) -> None:
-    """Make the tables for versions if they do not exist.
-
-    Raises:
-        FileError: a newer program has made them.
-    """
+    """Make the tables for versions if they do not exist. Raises as `are_here`."""
     if are_here(connection):
         return
     connection.execute(_MADE)
@@ -274,12 +270,12 @@ def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
 
 
 def keep_types(connection: Connection, name: str, types: str) -> None:
-    """Keep a text with the table of a version, as its comment."""
+    """Keep the original types of a version's columns as the comment of its table."""
     connection.execute(f"COMMENT ON TABLE {table_of(name)} IS {literal(types)}")
 
 
 def types_of(connection: Connection, name: str) -> str:
-    """The text that was kept with the table of a version."""
+    """The text that `keep_types` has kept; empty if there is none."""
     rows = asked(
         connection,
         "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
@@ -438,5 +434,4 @@ def _view_query(connection: Connection, slot: Slot) -> str:
 
 
 def _error_query(words: str) -> str:
-    """The query of a view that cannot be read, and that raises an error with these words."""
     return f"SELECT error({literal(words)}) AS {PARTITION_COLUMN}"

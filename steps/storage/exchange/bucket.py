@@ -212,11 +212,7 @@ class BucketExchange:
                         yield f"{below}/"
 
     def _opened(self) -> tuple[Any, str]:
-        """The file system, and the location in it.
-
-        Raises:
-            ConfigError: a package is missing, or the address or the options are wrong.
-        """
+        """The file system, and the location in it."""
         try:
             # It has no types, and is only needed for stores.
             fsspec: Any = import_module("fsspec")

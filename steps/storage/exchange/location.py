@@ -48,7 +48,10 @@ log = logging.getLogger("comity.dagster_bridge")
 
 
 class Exchange(Protocol):
-    """A location that is shared with partners. Names and contents that partners wrote are not trusted."""
+    """A location that is shared with partners. Names and contents that partners wrote are not trusted.
+
+    Methods raise `FileError` if the location cannot be written, read or listed.
+    """
 
     @property
     def address(self) -> str:
@@ -64,19 +67,11 @@ class Exchange(Protocol):
         ...
 
     def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
-        """Replace a copy and its sidecar. Readers get the old version or the new one.
-
-        Raises:
-            FileError: the location refuses.
-        """
+        """Replace a copy and its sidecar. Readers get the old version or the new one."""
         ...
 
     def sidecar(self, name: str) -> bytes | None:
-        """The sidecar of a copy; None if there is none.
-
-        Raises:
-            FileError: it cannot be read.
-        """
+        """The sidecar of a copy; None if there is none."""
         ...
 
     def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
@@ -91,34 +86,21 @@ class Exchange(Protocol):
         """The names of the copies that have a sidecar, without those in hidden folders.
 
         If there are more than `LISTED_MAX` files and folders, the others are left out, with a warning in the log.
-
-        Raises:
-            FileError: the location cannot be listed.
         """
         ...
 
 
 def name_of(path: Sequence[str], partition: str, ending: str) -> str:
-    """The name of the copy of one partition of an asset.
-
-    Args:
-        path: the member, and the asset's path.
-
-    Raises:
-        ConfigError: the names do not make a file.
-    """
+    """The name of a partition's copy. `path` is the member and the asset's path. Raises as `AssetFolder.path`."""
     return AssetFolder(Path(), shared=True).path(path, partition, ending).as_posix()
 
 
 @contextlib.contextmanager
 def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | WriteContent | None]:
-    """Wait until nobody else copies an own file. Yields its content; None if a later version has replaced it meanwhile.
+    """As `copying_alone`. Yields the file's content; None if a later version has replaced it meanwhile.
 
     Args:
         data: its bytes; None if it is large or sealed. Then it is read from its place.
-
-    Raises:
-        FileError: the disk refuses.
     """
     with copying_alone(own):
         there = generation_of(read_sidecar(own) or b"")
@@ -140,11 +122,7 @@ def copying_alone(own: Path) -> Generator[None]:
 
 
 def _large_content(own: Path, sidecar: bytes) -> WriteContent | None:
-    """Writes a copy of the large file in a place; None if another version is there.
-
-    Raises:
-        OSError, FileError: the file cannot be read.
-    """
+    """Writes a copy of the large file in a place; None if another version is there."""
     with alone_in(own.parent):
         return copy_of(OpenFile(own)) if read_sidecar(own) == sidecar else None
 
@@ -234,7 +212,7 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
 
 
 def _salted(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:
-    """A copy with the digest that it has beside a sidecar."""
+    """A copy whose digest has the sidecar's salt. A sealed copy has its salt inside."""
     return under_salt(file, salt_in(sidecar)) if isinstance(file, ReadFile) else file
 
 

@@ -229,7 +229,6 @@ class PartnerCopies:
         return b"", answer.causes or [TermForm("copy_undecided", {"member": member})]
 
     def _result_digests(self) -> set[str]:
-        """The digests of the versions that are kept as results."""
         return {file.name for file in results_folder(self.own).glob("[0-9a-f]" * 64)}
 
     def _result_note(self, member: str) -> Path:
@@ -261,12 +260,11 @@ class PartnerCopies:
         return CopyFailedError(f"{error}; the next run that writes or reads it tries again")
 
     def are_due(self, sidecar: bytes, *, recovered: bool) -> bool:
-        """Whether partners have another version than the own one, or were to get their first copy.
+        """Whether a read has to make the copies. Reading an asset that was never published does not publish it.
 
-        Reading an asset that was never published does not publish it.
-
-        Args:
-            recovered: whether this read has put the version in place, because its writer had ended.
+        With a note, they are due unless it has this sidecar's digest. Without one, they are due if a folder has a copy
+        without this version's sidecar. If this read has put the version in place (`recovered`), a folder without a
+        copy and any bucket count too.
         """
         note = read_file(self._note_path(), NOTE_BYTES_MAX)
         if note is not None:
@@ -322,7 +320,7 @@ def _ask_release(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
     except NodeError as exc:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
-            # Any other 404 is no leave: a proxy's, or that of a node which does not hold the version.
+            # Any other 404 allows nothing: a proxy's, or that of a node which does not hold the version.
             return ReleaseAnswer(True)
         who = "every member" if member == EVERYBODY else member
         message = f"whether {who} may have it is not decided ({exc}); the next run that reads it asks again"

@@ -40,11 +40,7 @@ class SharedLocations:
     locations: Mapping[str, Exchange]
 
     def of(self, member: str) -> Exchange:
-        """The location that is shared with a member.
-
-        Raises:
-            ConfigError: there is none.
-        """
+        """The member's own location, or else the one that all share. Raises: ConfigError: there is neither."""
         exchange = self.locations.get(member) or self.locations.get(EVERYBODY)
         if exchange is None:
             known = f" with {member}: add it to `exchange`" if self.locations else ": give one in `exchange`"
@@ -140,11 +136,7 @@ def _options_for(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _resolved(value: Any) -> Any:
-    """A setting with the values of the variables that it names.
-
-    Raises:
-        ConfigError: a variable is not set.
-    """
+    """A setting with the values of the variables that it names."""
     if hasattr(value, "get_value"):
         return _variable(value.env_var_name)
     if not isinstance(value, Mapping):

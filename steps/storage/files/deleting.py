@@ -117,6 +117,7 @@ def _is_in_place(path: Path) -> bool:
 
 
 def _doubt(path: Path, old: OldFiles) -> str:
+    """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
     if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
         return f"{path} may have been written again without a record, in audit mode or without a policy"
     for staged in (*unfinished(path), *unfinished(path, sidecars=True)) if _is_in_place(path) else ():

@@ -61,11 +61,7 @@ class NamedBytes(NamedTable):
 
 
 def require_whole(permitted: PermittedOutput) -> None:
-    """Check that the permit withholds nothing of an output. Only a table can be held to a restriction.
-
-    Raises:
-        UnwritableError: it withholds something.
-    """
+    """Raise `UnwritableError` if the permit limits an output that is not a table. Only tables can be restricted."""
     if limits(permitted):
         message = (
             f"{permitted.asset} is permitted only in part, or as a table, and only tables can be held to that"

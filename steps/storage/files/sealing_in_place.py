@@ -125,7 +125,7 @@ class Sealer:
             self.done.changed += 1
         else:
             return
-        # Only now, when the ciphertext has it.
+        # The salt is removed only now, when the ciphertext has it.
         AssetFolder(path.parent, shared=False).keep_salt(path, b"")
 
     def _copy(self, bucket: BucketExchange, name: str) -> None:

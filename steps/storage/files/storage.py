@@ -150,7 +150,6 @@ class StagedFile:
 
 
 def _state_of(path: Path) -> tuple[int, int, int]:
-    """Raises: FileError: the file is gone."""
     with disk_errors(f"{path} cannot be read"):
         status = path.lstat()
     return status.st_ino, status.st_mtime_ns, status.st_size
@@ -212,11 +211,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return replace(self, place=self.place.apart(way))
 
     def path(self, slot: Slot) -> Path:
-        """The file of a slot.
-
-        Raises:
-            ConfigError: the names do not make a file below the folder.
-        """
+        """The file of a slot. Raises as `AssetFolder.path`."""
         return self.place.path(slot.path, slot.partition, self.form)
 
     def dataset(self, slot: Slot) -> DatasetForm | None:
