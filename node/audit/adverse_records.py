@@ -74,11 +74,8 @@ class Finding:
     def sentence(self, past: PastGovernance) -> str:
         body, header = self.said.body, self.said.header
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
-        is_withdrawn = self.what == "revoked" and self.target.header.kind in (
-            "observation",
-            "intent",
-            "offer",
-        )
+        kind = self.target.header.kind
+        is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
         what = "was withdrawn" if is_withdrawn else _WORDS.get(self.what, f"was {self.what}")
         return (
             f"Found since: {_named(self.target, past)} {what} at {date_of(header.at)}, by the word of {header.member}"
@@ -156,9 +153,7 @@ class Findings:
 
     def code(self, votes: Iterable[Stored]) -> list[CountedStatements]:
         """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
-        held = _Verified(
-            lambda wanted: self._verified(record) if (record := self._past.find(wanted)) else None
-        )
+        held = _Verified(self._find_verified)
         try:
             different = {(vote.body.ask, vote.body.adverse): vote for vote in votes}.values()
             return counted_by(
@@ -173,9 +168,7 @@ class Findings:
         ask = self._past.find(permit.ask) if self._past.recognises(permit.epoch) else None
         if ask is None:
             return
-        held = _Verified(
-            lambda wanted: self._verified(record) if (record := self._past.find(wanted)) else None
-        )
+        held = _Verified(self._find_verified)
         for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
             asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
             yield f"{row['name']} ({row['coalition'][:16]}) in {asset}: {signers}"
@@ -221,11 +214,8 @@ class Findings:
             elif is_report(adverse) and target.header.kind in _REPORTED:
                 rules = self._rules_that_count(adverse, target)
                 what = "marked" if is_mark(adverse, target) else str(objection.header.outcome)
-                what = (
-                    OUT_OF_DATE
-                    if target.header.kind == "actuation" and says_out_of_date(objection.body)
-                    else what
-                )
+                if target.header.kind == "actuation" and says_out_of_date(objection.body):
+                    what = OUT_OF_DATE
                 if rules:
                     yield Finding(objection, record, what, (objection.id, *(rule.id for rule in rules)))
 
@@ -245,6 +235,10 @@ class Findings:
         observers = frozenset[str](name for policy in rules[1:] for name in policy.body.observers)
         speakers = ReportingRights(self._past.newest_epoch(), rules[0].body, observers, self._links)
         return rules if may_report(report, target, speakers) else []
+
+    def _find_verified(self, wanted: bytes) -> AnyRecord | None:
+        record = self._past.find(wanted)
+        return self._verified(record) if record else None
 
     def _verified(self, record: Stored) -> AnyRecord | None:
         """A record in the form that the judgement reads; None if no member answers for its key."""

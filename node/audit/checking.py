@@ -176,11 +176,8 @@ class _RowChecker:
         # A row's bundle could leave out a revocation that the log has.
         timeline = verdict.records.values() if verdict and audit.is_derived else ()
         self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
-        self._folder, self._roots, self.result = (
-            folder,
-            roots,
-            CheckedReport(audit, verified_bundle(folder, PROOF, roots), verdict),
-        )
+        self._folder, self._roots = folder, roots
+        self.result = CheckedReport(audit, verified_bundle(folder, PROOF, roots), verdict)
         self.derived_files: set[str] = set()
         self._files: Mapping[str, str] = audit.files
         self._name, self._held, self._targets = "", RecordsById(), list[Stored]()

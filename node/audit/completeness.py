@@ -62,11 +62,8 @@ class Prunings:
         self.before = max([0, *upgrades, *(number_in(pruning, "before") for pruning in prunings)])
         counts = (number_in(control.body.parameters, "controls") - n for n, control in enumerate(controls))
         gone = max([0, *counts])
-        self.lacking = (
-            f"A signed pruning shows that records are missing which may be changes of control: {gone}."
-            if gone
-            else ""
-        )
+        finding = f"A signed pruning shows that records are missing which may be changes of control: {gone}."
+        self.lacking = finding if gone else ""
         self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
 
     def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
@@ -165,12 +162,8 @@ class _Reading:
     def read_controls(self) -> None:
         """Check that each log begins where its predecessor ends, and derive the timeline."""
         verdict, records = self.verdict, list(self.verdict.records.values())
-        beginnings = (
-            control
-            for control in controls_among(self._held.values(), self._past)
-            if control.body.claim == "log_begins"
-        )
-        begins = {begin.body.parameters.get("log"): begin for begin in beginnings}
+        controls = controls_among(self._held.values(), self._past)
+        begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
         named = (begin.body.parameters.get(name) for begin in begins.values() for name in ("log", "previous"))
         for origin in sorted(map(str, set(named) - {None, *self.stated.logs})):
             self._add(f"The node has signed that it kept the log {origin}, and that log is missing.")
@@ -249,10 +242,8 @@ class _Reading:
             )
             return
         verdict.shows = "rows" if self._audit.has_all_rows else "records"
-        (first, end), (begin, last) = (
-            self.stated.headers,
-            bounds(self.marks, self._since, self._before, total),
-        )
+        first, end = self.stated.headers
+        begin, last = bounds(self.marks, self._since, self._before, total)
         if first > begin.place or end < last:
             self._add(
                 f"The report has the headers from {first} to {end}, and its period needs {begin.place} to {last}."
@@ -284,12 +275,7 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
     """Add the records that state a time well before that of a mark which lacks them."""
     stated, ordered = audit.log or Stated(), sorted(marks, key=lambda mark: mark.place)
     places, latest = [mark.place for mark in ordered], [0, *accumulate((mark.at for mark in ordered), max)]
-    controls = (record for record in verdict.records.values() if record.header.kind == "observation")
-    keys = {
-        control.header.key
-        for control in controls
-        if control.body.claim == "log_begins" and control.member == audit.member
-    }
+    keys = {record.header.key for record in verdict.controls("log_begins") if record.member == audit.member}
 
     def late_rows() -> Iterator[tuple[bytes, int, bytes]]:
         for place, record, header in headers_of(folder, stated):

@@ -168,17 +168,14 @@ def _cause(
     """Say what the signed records show about a log that differs after its first `same` leaves."""
     if new is not None and same < min(old.signed, new.signed):
         return "The node has signed two histories: each report has a checkpoint that contradicts the other."
-    begins = (
-        e for i, e in verdict.records.items() if i not in seen.records and e.header.kind == "observation"
-    )
-    for parameters in (record.body.parameters for record in begins if record.body.claim == "log_begins"):
+    begins = (record for record in verdict.controls("log_begins") if record.id not in seen.records)
+    for parameters in (record.body.parameters for record in begins):
         backup, restored = number_in(parameters, "backup"), number_in(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
             return f"A signed restore explains the loss: at {date_of(restored)}, to its state of {date_of(backup)}."
         if parameters.get("cause") == "lost" and new is None:
             return "The node has signed that its store was lost."
-    losses = (e.body for e in verdict.records.values() if e.header.kind == "observation")
-    if any(body.claim == "records_lost" and body.parameters.get("log") == old.origin for body in losses):
+    if any(loss.body.parameters.get("log") == old.origin for loss in verdict.controls("records_lost")):
         return "The node has signed that it lost records of that log."
     if same >= old.signed:
         return (

@@ -190,8 +190,7 @@ def proofs(audit: Audit, verdict: Verdict) -> Iterator[str]:
     for key in confirmation.unconfirmed:
         yield f"Unconfirmed, and not counted: the key {key}. If its owner confirms it to you, name it with --witness."
     node = verdict.logs[-1].node.removeprefix("spiffe://") or "the node"
-    controls = (record for record in verdict.records.values() if record.header.kind == "observation")
-    if begun := [record.header.at for record in controls if record.body.claim == "log_begins"]:
+    if begun := [record.header.at for record in verdict.controls("log_begins")]:
         yield f"The log began at {date_of(begun[0])}."
     yield f"Records in the log of {node}: {stated.size}. Not witnessed, and so only its word: {verdict.unwitnessed}."
     yield from verdict.remarks

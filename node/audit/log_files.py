@@ -128,11 +128,8 @@ class Keys:
     def __init__(self, member: str, records: Iterable[Stored], stated: Sequence[str]) -> None:
         held = list(records)
         nodes = [record for record in held if record.header.kind == "node_certificate"]
-        reports = (
-            e
-            for e in held
-            if e.authority is None and e.header.kind == "revocation" and e.body.compromised_since
-        )
+        revocations = (r for r in held if r.authority is None and r.header.kind == "revocation")
+        reports = (record for record in revocations if record.body.compromised_since)
         stolen = {(report.member, subject) for report in reports for subject in report.header.subject}
         self.certificates = [node.body for node in nodes]
         self.own = [node.body for node in nodes if node.member == member]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Literal
 
 import msgspec
@@ -102,6 +103,10 @@ class Verdict(msgspec.Struct, kw_only=True):
     def doubt(self, text: str, *parts: Part) -> None:
         self.doubts.append(Doubt(text, parts))
 
+    def controls(self, claim: str) -> Iterator[Stored]:
+        """The observations with a claim among `records`, whoever signed them."""
+        return (r for r in self.records.values() if r.header.kind == "observation" and r.body.claim == claim)
+
     def reasons(self) -> list[Doubt]:
         """All doubts, with those that late records and the node's own notes raise."""
         late = (
@@ -145,10 +150,8 @@ class Verdict(msgspec.Struct, kw_only=True):
 
     def value(self) -> dict[str, Any]:
         """The keys of `--json`."""
-        log = {
-            name: getattr(self, name)
-            for name in self.__struct_fields__[self.__struct_fields__.index("logs") :]
-        }
+        fields = self.__struct_fields__
+        log = {name: getattr(self, name) for name in fields[fields.index("logs") :]}
         log |= {"headline": self.in_words(), "exceptions": [doubt.text for doubt in self.reasons()]}
         return dict(
             msgspec.to_builtins({"enforced": self.is_undoubted, "timeline": self.timeline, "log": log})

@@ -92,26 +92,13 @@ def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
 
 def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
-    fits = (
-        version is not None
-        and _is_version(version)
-        and named_by(observation) in (version.id, subject_of(version.body.asset))
-    )
+    about = [version] if version is not None and _is_version(version) else []
+    about = [v for v in about if named_by(observation) in (v.id, subject_of(v.body.asset))]
     named = (find(id_of(text)) for text in approvals_named(observation.body))
     wanted = (RELEASED_TO, "approved", observation.header.subject)
-    approvals = (
-        e
-        for e in named
-        if e and is_about_copies(e) and (e.body.claim, e.header.outcome, e.header.subject) == wanted
-    )
-    return Matter(
-        observation,
-        [
-            *([version] if version is not None and fits else []),
-            *approvals,
-            *_revocations(observation, against),
-        ],
-    )
+    statements = (record for record in named if record and is_about_copies(record))
+    about += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == wanted)
+    return Matter(observation, [*about, *_revocations(observation, against)])
 
 
 def id_of(text: str) -> bytes:
@@ -137,9 +124,8 @@ def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
     is_own = (named_by(observation), observation.header.member) == (version.id, version.header.member)
     above = find(observation.authority) if observation.authority is not None else None
     # A person signs a look, and the writer's node says that it has kept or deleted a version.
-    return is_own and (above is not None and isinstance(above.body, Credential)) == (
-        observation.body.claim == LOOKED
-    )
+    is_by_person = above is not None and isinstance(above.body, Credential)
+    return is_own and is_by_person == (observation.body.claim == LOOKED)
 
 
 def _is_version(record: Stored) -> bool:

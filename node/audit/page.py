@@ -170,11 +170,8 @@ def _counts(tally: Tally, demand: Demand) -> str:
         return "<p>The report has no such rows.</p>"
     most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
     lines = [(*(_text(value or "none") for value in values), f"{count:,}") for values, count in sorted(most)]
-    more = (
-        f"<small>decisions.csv has {len(counts) - len(most):,} more.</small>"
-        if len(counts) > len(most)
-        else ""
-    )
+    left_out = len(counts) - len(most)
+    more = f"<small>decisions.csv has {left_out:,} more.</small>" if left_out else ""
     counted = f"rows: {', '.join(demand.outcomes)}" if demand.outcomes else "rows"
     return _table((*(name.replace("_", " ") for name in demand.by), counted), lines) + more
 

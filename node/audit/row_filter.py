@@ -44,9 +44,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
             and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
             and (not self.people or is_named(self.people, (*asking, *others)))
             and (not self.agents or is_named(self.agents, asking))
-            and (
-                not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners())
-            )
+            and (not self.partners or self._has_partner(row))
         )
 
     def _has_outcome(self, row: Row) -> bool:
@@ -63,8 +61,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         asset = asset_spelled(written)
         return any(pattern_matches(pattern, source_of(asset) or asset) for pattern in self.assets)
 
-    def _partners(self) -> tuple[str, ...]:
-        return (*self.partners, EVERYBODY)
+    def _has_partner(self, row: Row) -> bool:
+        return not {row.member, row.recipient, *row.owners}.isdisjoint((*self.partners, EVERYBODY))
 
     def conditions(self) -> list[tuple[str, str]]:
         """The conditions in words, each with its values."""

@@ -453,10 +453,8 @@ class Request:
 def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
     root, header = matter.root, matter.root.header
-    outcome, who = (
-        ABOUT_COPIES[root.body.claim, str(header.outcome)],
-        past.approver(root) or past.signer(root),
-    )
+    outcome = ABOUT_COPIES[root.body.claim, str(header.outcome)]
+    who = past.approver(root) or past.signer(root)
     version = next((record for record in matter.about if record.header.kind == "actuation"), None)
     row = Row(
         at=date_of(header.at),

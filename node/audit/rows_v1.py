@@ -15,7 +15,6 @@ from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_order
 from comity.node.store.history import Stored
-from comity.protocol.bodies.execution import ItemClass
 
 NOTE: Final = (
     "this report has the form of an earlier version of Comity. It shows only the last permit of a request and no"
@@ -69,7 +68,8 @@ class _FirstRequest(Request):
             if decision is None:
                 is_withdrawn = bool(_revocations(self.intent, self.matter))
                 row.outcome = self.standing(row, is_withdrawn=is_withdrawn, is_declined=bool(row.declined_by))
-            self._add_all_results(row, group)
+            versions = self.add_results(row, self.results_of(group))
+            row.rows_made = sum(version.body.content.rows for version in versions)
             yield row
 
     def _add_last_answers(self, row: Row, decision: Stored | None) -> None:
@@ -84,7 +84,3 @@ class _FirstRequest(Request):
                 declined.pop(who, None)
         row.approved_by, row.declined_by = in_order(approved), in_order(declined)
         row.text = " ".join(filter(None, (row.text, *declined.values())))
-
-    def _add_all_results(self, row: Row, group: ItemClass) -> None:
-        versions = self.add_results(row, self.results_of(group))
-        row.rows_made = sum(version.body.content.rows for version in versions)

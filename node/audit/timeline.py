@@ -193,11 +193,8 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
             if values.get("cause") == "lost":
                 yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
             if values.get("cause") == "upgrade":
-                yield (
-                    0,
-                    at,
-                    Doubt(f"The log began at {when}. The earlier release kept no record of audit mode."),
-                )
+                text = f"The log began at {when}. The earlier release kept no record of audit mode."
+                yield 0, at, Doubt(text)
         last = max(last, at)
     yield 0, pruned - 1, Doubt(f"Records from before {date_of(pruned)} were pruned.", ("whole",))
 
@@ -246,10 +243,8 @@ def _rule_events(records: Sequence[Stored], past: PastGovernance) -> Iterator[Ev
                 yield _event(record, "rules", f"{record.member} signed its owner's policy.")
             owners[record.member] = terms
         elif record.id in past.epochs:
-            previous, version = (
-                past.epochs.get(body.previous),
-                f"Configuration version {past.number(record.id)} was drafted. It",
-            )
+            previous = past.epochs.get(body.previous)
+            version = f"Configuration version {past.number(record.id)} was drafted. It"
             now, then = ({str(m.id) for m in (epoch.members if epoch else ())} for epoch in (body, previous))
             moves = (("adds", now - then), ("removes", then - now))
             if words := " and ".join(f"{verb} {', '.join(sorted(who))}" for verb, who in moves if who):

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
-from comity.node.audit.matters import READ_MAX
+from comity.node.audit.matters import READ_MAX, id_of
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.sheets import MARK, line_of
 from comity.node.messages.pooled import PADDED
@@ -150,7 +150,7 @@ def _objections(
         if len(store.read) > READ_MAX:
             store.read.clear()
         counted[intent] += 1
-        version, asked = _found(store, version_id), _found(store, intent)
+        version, asked = store.find(id_of(version_id)), store.find(id_of(intent))
         if version is not None:
             is_version = isinstance(version.body, Actuation) and version.header.outcome == "promoted"
             yield version_id, "it is of another line or time" if is_version else "it is no version"
@@ -169,10 +169,3 @@ def _slots(intent: Stored, key: tuple[str, str, str]) -> int:
     if (intent.header.member, intent.body.credential.hex()) != key[:2]:
         return 0
     return sum(len(group.items) for group in intent.body.classes if assets_as_written(group.asset) == key[2])
-
-
-def _found(store: History, named: str) -> Stored | None:
-    try:
-        return store.find(bytes.fromhex(named))
-    except ValueError:
-        return None

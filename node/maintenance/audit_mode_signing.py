@@ -69,11 +69,8 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     if not isinstance(mode, SignedAuditMode):
         return
     wish, cores = mode.wish(), core.coalitions.present()
-    state = (
-        wish,
-        core.clock.now() // DAY_S,
-        [(core.holdings.epoch.number, len(core.policies)) for core in cores],
-    )
+    today = core.clock.now() // DAY_S
+    state = (wish, today, [(core.holdings.epoch.number, len(core.policies)) for core in cores])
     if governed is None and state == mode.followed:
         return
     noted = read_noted(mode.home)

@@ -82,13 +82,9 @@ def check_home(home: Home) -> CheckedHome:
 
 def _require_files(home: Home) -> None:
     """Check that the files of a home exist. The error names the command that makes the missing file again."""
-    remedies = {
-        home.config: "`comity node init` creates a node directory",
-        **{
-            home.key(name): "`comity key lost node` gives the node a new one"
-            for name in (NODE_KEY, TRANSPORT_KEY)
-        },
-    }
+    remedies = {home.config: "`comity node init` creates a node directory"}
+    for name in (NODE_KEY, TRANSPORT_KEY):
+        remedies[home.key(name)] = "`comity key lost node` gives the node a new one"
     for path, remedy in remedies.items():
         if not path.exists():
             raise ConfigError(f"{path}: this file does not exist: {remedy}")

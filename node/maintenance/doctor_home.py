@@ -32,15 +32,7 @@ from comity.node.home.private_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
 from comity.node.home.sealing_secrets import files_for_backup, sealing_secret
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
-from comity.node.maintenance.doctor_findings import (
-    Check,
-    DoctorFinding,
-    Examination,
-    not_tried,
-    ok,
-    warning,
-    wrong,
-)
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.key_renewal import has_dropped_key
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.governance import NodeCertificate
@@ -55,7 +47,7 @@ NOTE_BYTES_MAX: Final = 65_536
 """A note names one asset, two paths and the data classes."""
 
 
-def home(examined: Examination) -> Iterator[DoctorFinding]:
+def home(examined: Examination) -> list[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
     place = examined.home
     if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_free()):
@@ -63,13 +55,11 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
             f"there is no node directory at {place.path}. If your node is elsewhere, name its directory with --home."
             " If the directory was lost, restore a backup. Only for a new node, run this"
         )
-        yield wrong("home", text, f"comity node init --member DOMAIN {place.word}")
-        return
+        return [wrong("home", text, f"comity node init --member DOMAIN {place.word}")]
     if not os.access(place.path, os.R_OK | os.X_OK):
         owner = f"#{place.path.stat().st_uid}"
         text = f"this user cannot read {place.path}: run the node and the doctor as its owner, user {owner}"
-        yield wrong("home", text, f"sudo -u '{owner}' comity node doctor --home {place.path}")
-        return
+        return [wrong("home", text, f"sudo -u '{owner}' comity node doctor --home {place.path}")]
     examined.entered = True
     try:
         place.require_private()
@@ -78,22 +68,18 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
         mended = f"chmod -R go= {place.word}" if "chmod" in str(exc) else restored
         if not place.tokens.exists():
             mended = f"mkdir -m 700 {word(place.tokens)}"
-        yield wrong("home", exc, mended)
-        return
-    yield ok("home", f"{place.path}: only its owner has access")
+        return [wrong("home", exc, mended)]
+    return [ok("home", f"{place.path}: only its owner has access")]
 
 
-def settings(examined: Examination) -> Iterator[DoctorFinding]:
+def settings(examined: Examination) -> list[DoctorFinding]:
     """Check that a node accepts `node.toml`."""
     try:
-        examined.config = read_config(examined.home.config)
+        examined.config = config = read_config(examined.home.config)
     except ConfigError as exc:
-        yield wrong("settings", exc, f"comity config check --home {examined.home.word}")
-        return
-    yield ok(
-        "settings",
-        f"{examined.home.config.name}: {examined.config.node}, listens at {examined.config.listen or 'no port'}",
-    )
+        return [wrong("settings", exc, f"comity config check --home {examined.home.word}")]
+    text = f"{examined.home.config.name}: {config.node}, listens at {config.listen or 'no port'}"
+    return [ok("settings", text)]
 
 
 def keys(examined: Examination) -> Iterator[DoctorFinding]:
@@ -115,29 +101,25 @@ def keys(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("keys", "the keys of the node and of its connections are here and private")
 
 
-def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
+def organization_key(examined: Examination) -> list[DoctorFinding]:
     """Warn if the organization's key is in the home without encryption. A running node never needs it."""
     path = examined.home.key(ORGANIZATION_KEY)
     if not path.exists():
-        yield _remembered_key(examined.home)
-        return
+        return [_remembered_key(examined.home)]
     if has_dropped_key(examined.home):
         text = "the node directory holds a key that the organization has dropped in all its coalitions"
-        yield warning("organization_key", text, f"rm {word(path)}")
-        return
+        return [warning("organization_key", text, f"rm {word(path)}")]
     try:
         encrypted = is_encrypted(path)
     except ConfigError as exc:
-        yield wrong("organization_key", exc, f"chmod 600 {word(path)}")
-        return
+        return [wrong("organization_key", exc, f"chmod 600 {word(path)}")]
     if encrypted:
-        yield ok("organization_key", "it is in the node directory, encrypted")
-        return
+        return [ok("organization_key", "it is in the node directory, encrypted")]
     text = (
         "it is in the node directory, not encrypted: anybody who copies it can sign for the organization. A running"
         " node never needs it. Move it, and name it with --organization-key FILE when a command asks for it"
     )
-    yield warning("organization_key", text, f"mv {word(path)} FOLDER")
+    return [warning("organization_key", text, f"mv {word(path)} FOLDER")]
 
 
 def _remembered_key(home: Home) -> DoctorFinding:
@@ -155,33 +137,30 @@ def _remembered_key(home: Home) -> DoctorFinding:
     return ok("organization_key", text)
 
 
-def tokens(examined: Examination) -> Iterator[DoctorFinding]:
+def tokens(examined: Examination) -> list[DoctorFinding]:
     """Check that the tokens of the local API, and the secrets that the settings name, exist and are private."""
     try:
         read_tokens(examined.home)
     except ConfigError as exc:
         mended = f"chmod -R go= {word(examined.home.tokens)}" if "chmod" in str(exc) else examined.start
-        yield wrong("tokens", exc, mended)
-        return
+        return [wrong("tokens", exc, mended)]
     config, folder = examined.config, examined.home.path
     try:
         if config is not None:
             read_secret(folder, config.notify_secret_file)
             read_bearer_token(folder, config.openlineage_token_file)
     except ConfigError as exc:
-        yield wrong("tokens", f"{exc}. The node does not start without this secret, which node.toml names")
-        return
-    yield ok("tokens", "one for each role")
+        return [wrong("tokens", f"{exc}. The node does not start without this secret, which node.toml names")]
+    return [ok("tokens", "one for each role")]
 
 
-def card(examined: Examination) -> Iterator[DoctorFinding]:
+def card(examined: Examination) -> list[DoctorFinding]:
     """Check that the card, which others get, has the same names and keys as the home."""
     restore = f"tar xf BACKUP -C {examined.home.word} card.toml"
     try:
         on_card = read_card(examined.home.card)
     except ConfigError as exc:
-        yield wrong("card", exc, restore)
-        return
+        return [wrong("card", exc, restore)]
     config = examined.config
     differs: list[str] = []
     # An interrupted renewal goes on. No backup has the node's key.
@@ -195,76 +174,65 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
         differs.append(f"it names {on_card.node}, but node.toml names {config.node}")
         mended = restore
     if differs:
-        yield wrong("card", "; ".join(differs), mended)
-    elif not on_card.addresses:
-        yield ok("card", "it matches the keys, and has no address: this node only dials out")
-    else:
-        yield ok("card", f"it matches the keys, and lists {', '.join(on_card.addresses)}")
+        return [wrong("card", "; ".join(differs), mended)]
+    if not on_card.addresses:
+        return [ok("card", "it matches the keys, and has no address: this node only dials out")]
+    return [ok("card", f"it matches the keys, and lists {', '.join(on_card.addresses)}")]
 
 
 # The coalition
 
 
-def coalition(examined: Examination) -> Iterator[DoctorFinding]:
+def coalition(examined: Examination) -> list[DoctorFinding]:
     """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
     path = examined.home.coalition
     if not path.exists():
         text = f"{path} is missing" if examined.home.has_several else "the node belongs to no coalition yet"
-        yield wrong("coalition", text, examined.join)
-        return
+        return [wrong("coalition", text, examined.join)]
     try:
         file = read_coalition(path)
         _, standing = verified(file)
     except ConfigError as exc:
-        yield wrong("coalition", exc, examined.join)
-        return
+        return [wrong("coalition", exc, examined.join)]
     if not file.epochs:
         text = f"{file.name}: not all members have signed the founding yet; {', '.join(standing.unsigned)} has to sign"
-        yield wrong("coalition", text, f"comity coalition sign FILE --home {examined.home.word}")
-        return
+        return [wrong("coalition", text, f"comity coalition sign FILE --home {examined.home.word}")]
     examined.file, examined.epoch = file, standing.epoch
     newest = len(file.epochs) - 1
     if standing.missing:
         text = f"{file.name}: the file lacks {', '.join(standing.missing)}"
-        yield warning("coalition", text, examined.join)
-        return
+        return [warning("coalition", text, examined.join)]
     drafted = f"; epoch {newest + 1} is being signed" if file.draft is not None else ""
-    yield ok("coalition", f"{file.name}, epoch {newest}: every record verifies{drafted}")
+    return [ok("coalition", f"{file.name}, epoch {newest}: every record verifies{drafted}")]
 
 
-def membership(examined: Examination) -> Iterator[DoctorFinding]:
+def membership(examined: Examination) -> list[DoctorFinding]:
     """Check that the newest epoch lists the organization with the key on its card."""
     file, config = examined.file, examined.config
     if file is None or config is None:
-        yield not_tried("membership", "it needs valid settings and a founded coalition")
-        return
+        return [not_tried("membership", "it needs valid settings and a founded coalition")]
     body = epoch_of(file.epochs[-1])
     member = file.in_force.get(config.member)
     if member is None:
         text = f"{config.member} is not a member in epoch {len(file.epochs) - 1}; a member can admit it, with its card"
-        yield wrong("membership", text, "comity coalition admit CARD --out FILE")
-        return
+        return [wrong("membership", text, "comity coalition admit CARD --out FILE")]
     try:
         key = read_card(examined.home.card).organization_key
     except ConfigError:
-        yield not_tried("membership", "it needs a valid card")
-        return
+        return [not_tried("membership", "it needs a valid card")]
     if key not in member.keys:
         text = "the coalition does not list the organization's key that is on the card"
-        yield wrong("membership", text, examined.renew)
-        return
+        return [wrong("membership", text, examined.renew)]
     if _is_mute(examined, file, config):
         text = (
             f"no node of {config.member} takes part in ballots: the epoch names a key that is gone, and this node's "
             "certificate is older than that epoch. A new certificate helps, after a restart of the node"
         )
-        yield warning("membership", text, examined.renew)
-        return
+        return [warning("membership", text, examined.renew)]
     # An epoch names a quorum only if it is higher than the quorum for that number of members.
     votes = max(body.quorum, quorum_of(len(body.members)))
-    yield ok(
-        "membership", f"{config.member} is in a coalition of {len(body.members)}; votes that decide: {votes}"
-    )
+    text = f"{config.member} is in a coalition of {len(body.members)}; votes that decide: {votes}"
+    return [ok("membership", text)]
 
 
 def _is_mute(examined: Examination, file: CoalitionFile, config: Config) -> bool:
@@ -280,12 +248,11 @@ def _is_mute(examined: Examination, file: CoalitionFile, config: Config) -> bool
     return record is None or not epoch.is_voice(member, key_id(own), record.header.key, record)
 
 
-def certificate(examined: Examination) -> Iterator[DoctorFinding]:
+def certificate(examined: Examination) -> list[DoctorFinding]:
     """Check that the node's certificate is for its keys, is in force, and does not end soon."""
     file, config = examined.file, examined.config
     if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= examined.keys.keys():
-        yield not_tried("certificate", "it needs valid settings and keys, and a founded coalition")
-        return
+        return [not_tried("certificate", "it needs valid settings and keys, and a founded coalition")]
     is_known = examined.home.key(ORGANIZATION_KEY).exists() or examined.home.devices.exists()
     key = "" if is_known else " --organization-key FILE"
     sign = f"comity coalition sign --home {examined.home.word}{key}"
@@ -293,45 +260,38 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
         record = certificate_for(file.of_kind("node_certificate"), config.node, examined.keys[NODE_KEY])
         body = decode_body(record, NodeCertificate) if record is not None else None
     except DecodeError as exc:
-        yield wrong("certificate", exc, sign)
-        return
+        return [wrong("certificate", exc, sign)]
     if record is None or body is None:
-        yield wrong("certificate", f"there is none for {config.node} and this node's key", sign)
-        return
+        return [wrong("certificate", f"there is none for {config.node} and this node's key", sign)]
     now = examined.clock.now()
     left = (body.not_after - now) // DAY_S
     keys = file.keys_of(config.member)
     if keys and record.header.key not in map(key_id, keys):
         text = "the organization has dropped the key that signed it, so the votes of this node do not count"
-        yield wrong("certificate", text, examined.renew)
-    elif body.transport_key != examined.keys[TRANSPORT_KEY].value:
-        yield wrong("certificate", "it is for another transport key than the one in keys/", sign)
-    elif not body.not_before <= now < body.not_after:
+        return [wrong("certificate", text, examined.renew)]
+    if body.transport_key != examined.keys[TRANSPORT_KEY].value:
+        return [wrong("certificate", "it is for another transport key than the one in keys/", sign)]
+    if not body.not_before <= now < body.not_after:
         text = f"it is valid from {date_of(body.not_before)} to {date_of(body.not_after)}, but today is {date_of(now)}"
-        yield wrong("certificate", text, sign)
-    elif left < CERTIFICATE_DAYS_MIN:
+        return [wrong("certificate", text, sign)]
+    if left < CERTIFICATE_DAYS_MIN:
         text = f"it expires on {date_of(body.not_after)}; days left: {left}"
-        yield warning("certificate", text, sign)
-    else:
-        yield ok("certificate", f"it matches the keys, and is valid until {date_of(body.not_after)}")
+        return [warning("certificate", text, sign)]
+    return [ok("certificate", f"it matches the keys, and is valid until {date_of(body.not_after)}")]
 
 
-def engine(examined: Examination) -> Iterator[DoctorFinding]:
+def engine(examined: Examination) -> list[DoctorFinding]:
     """Check that the epoch accepts an engine of this release."""
     if examined.file is None:
-        yield not_tried("engine", "it needs a founded coalition")
-        return
+        return [not_tried("engine", "it needs a founded coalition")]
     accepted = epoch_of(examined.file.epochs[-1]).engines
     if any(digest in ENGINES for digest in accepted):
-        yield ok(
-            "engine",
-            f"it judges by engine {engine_for(accepted, ENGINES)[0].hex()[:16]}, which the epoch names",
-        )
-        return
+        text = f"it judges by engine {engine_for(accepted, ENGINES)[0].hex()[:16]}, which the epoch names"
+        return [ok("engine", text)]
     listed, known = (", ".join(digest.hex()[:16] for digest in engines) for engines in (accepted, ENGINES))
     problem = f"this version of Comity judges by the engines {known}; accepted are {listed}: its votes do not count."
     problem += " Install a version with an accepted engine, from Comity's source folder"
-    yield wrong("engine", problem, "pip install '/path/to/comity[node]'")
+    return [wrong("engine", problem, "pip install '/path/to/comity[node]'")]
 
 
 def policies(examined: Examination) -> Iterator[DoctorFinding]:
@@ -385,29 +345,20 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("policies", text, "comity policy publish")
 
 
-def observation(examined: Examination) -> Iterator[DoctorFinding]:
+def observation(examined: Examination) -> list[DoctorFinding]:
     """Name the assets for which no policy is enforced, in case somebody has forgotten them."""
     try:
         observed = read_observed(examined.home.path)
     except ConfigError as exc:
-        yield wrong("observation", exc, f"rm {word(examined.home.observed)}")
-        return
+        return [wrong("observation", exc, f"rm {word(examined.home.observed)}")]
     if observed.patterns:
         text = f"audit mode is on for {observed.words()}: no policy is enforced there"
-        yield warning("observation", text, "comity audit-mode report")
-    else:
-        yield ok("observation", "policy is enforced for all assets")
+        return [warning("observation", text, "comity audit-mode report")]
+    return [ok("observation", "policy is enforced for all assets")]
 
 
-CHECKS_OF_FILES: Final[tuple[Check, ...]] = (settings, keys, organization_key, tokens, card, observation)
-CHECKS_OF_COALITION: Final[tuple[Check, ...]] = (
-    coalition,
-    membership,
-    certificate,
-    engine,
-    policies,
-    unpublished_policy,
-)
+CHECKS_OF_FILES: Final = (settings, keys, organization_key, tokens, card, observation)
+CHECKS_OF_COALITION: Final = (coalition, membership, certificate, engine, policies, unpublished_policy)
 
 
 def published(examined: Examination) -> Iterator[DoctorFinding]:

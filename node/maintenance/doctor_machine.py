@@ -17,15 +17,7 @@ from typing import Any, Final
 
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.address import bind_problem, host_and_port
-from comity.node.maintenance.doctor_findings import (
-    Check,
-    DoctorFinding,
-    Examination,
-    not_tried,
-    ok,
-    warning,
-    wrong,
-)
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.messages.escaping import word
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.writing.toml_values import date_of
@@ -43,41 +35,30 @@ _DECLINED: Final = "clock"
 _MISSING: Final = "it is not installed. Install it from Comity's source folder"
 
 
-def clock(examined: Examination) -> Iterator[DoctorFinding]:
+def clock(examined: Examination) -> list[DoctorFinding]:
     """Compare the clock with signed times, with the node's clock, and with the reasons why members gave no vote."""
     now = examined.clock.now()
     set_it = "timedatectl set-ntp true"
     file = examined.file
     if file is not None and now < (started := epoch_of(file.epochs[0]).started) - ASK_AHEAD_S:
         text = f"it is {date_of(now)} here, before epoch 0 was signed ({date_of(started)})"
-        yield wrong("clock", text, set_it)
-        return
+        return [wrong("clock", text, set_it)]
     if not examined.runs:
-        yield ok(
-            "clock", f"it is {date_of(now)}; only a running node can tell whether the members' clocks agree"
-        )
-        return
+        text = f"it is {date_of(now)}; only a running node can tell whether the members' clocks agree"
+        return [ok("clock", text)]
     # The node looked at its clock at some moment while it was asked.
     before, after = examined.asked or (now, now)
     node_time = int(examined.answers["status"]["now"])
     apart = node_time - min(max(node_time, before), after)
     if abs(apart) > CLOCKS_APART_S:
-        yield wrong("clock", f"the node's clock is {apart} s from this one", set_it)
-        return
-    off = sorted(
-        {
-            member
-            for row in examined.answers.get("waiting", ())
-            for member, vote in row["votes"].items()
-            if vote == _DECLINED
-        }
-    )
+        return [wrong("clock", f"the node's clock is {apart} s from this one", set_it)]
+    votes = (vote for row in examined.answers.get("waiting", ()) for vote in row["votes"].items())
+    off = sorted({member for member, vote in votes if vote == _DECLINED})
     if off:
         text = f"{', '.join(off)} gave no vote, because this clock or theirs is wrong"
-        yield warning("clock", text, set_it)
-        return
+        return [warning("clock", text, set_it)]
     # The node's answers do not include declined votes on intents that were decided anyway.
-    yield ok("clock", f"it is {date_of(now)}, and nothing that waits here was declined because of it")
+    return [ok("clock", f"it is {date_of(now)}, and nothing that waits here was declined because of it")]
 
 
 def packages(_: Examination) -> Iterator[DoctorFinding]:
@@ -123,18 +104,15 @@ def _version(name: str) -> str | None:
         return None
 
 
-def environment(examined: Examination) -> Iterator[DoctorFinding]:
+def environment(examined: Examination) -> list[DoctorFinding]:
     """Warn of variables that change how the network library sends."""
     yamux = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
     strange = sorted(name for name, value in yamux.items() if YAMUX_MEASURED.get(name) != value)
     if strange:
         text = f"{', '.join(strange)} is set here: it changes how a node's connections send, with unknown effects"
-        yield warning("environment", text, f"unset {' '.join(strange)}")
-        return
-    yield ok(
-        "environment",
-        "nothing here changes how connections send" if not yamux else "only known values are set",
-    )
+        return [warning("environment", text, f"unset {' '.join(strange)}")]
+    text = "only known values are set" if yamux else "nothing here changes how connections send"
+    return [ok("environment", text)]
 
 
 # Port
@@ -181,39 +159,33 @@ def port_problem(check: str, key: str, host: str, number: int, about: str = "") 
 # Disk and store
 
 
-def disk(examined: Examination) -> Iterator[DoctorFinding]:
+def disk(examined: Examination) -> list[DoctorFinding]:
     """Check that the disk of the store has free space."""
     place = examined.store.parent if examined.store is not None else examined.home.path
     try:
         free = shutil.disk_usage(place).free
     except OSError as exc:
-        yield wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")
-        return
+        return [wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")]
     text = f"{free // 1_048_576} MiB are free on the store's disk"
     if free < FREE_BYTES_MIN:
-        yield wrong("disk", f"{text}: a node that cannot write stops", f"df {place}")
-    elif free < FREE_BYTES_WARN:
-        yield warning("disk", text, f"df {place}")
-    else:
-        yield ok("disk", text)
+        return [wrong("disk", f"{text}: a node that cannot write stops", f"df {place}")]
+    if free < FREE_BYTES_WARN:
+        return [warning("disk", text, f"df {place}")]
+    return [ok("disk", text)]
 
 
-def store(examined: Examination) -> Iterator[DoctorFinding]:
+def store(examined: Examination) -> list[DoctorFinding]:
     """Check that the store's file is private, is a store, and has a schema that this release reads."""
     path = examined.store
     if path is None:
-        yield not_tried("store", "it needs valid settings")
-        return
+        return [not_tried("store", "it needs valid settings")]
     if examined.runs or examined.is_up:
-        yield ok("store", "the node has it open")
-        return
+        return [ok("store", "the node has it open")]
     if not path.exists():
-        yield ok("store", "the node creates it at its first start")
-        return
+        return [ok("store", "the node creates it at its first start")]
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
-        yield wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")
-        return
-    yield _schema_finding(path)
+        return [wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")]
+    return [_schema_finding(path)]
 
 
 def _schema_finding(path: Path) -> DoctorFinding:
@@ -292,4 +264,4 @@ def is_set_back(path: Path, key: bytes) -> bool:
     return False
 
 
-CHECKS: Final[tuple[Check, ...]] = (clock, packages, environment, port, disk, store)
+CHECKS: Final = (clock, packages, environment, port, disk, store)

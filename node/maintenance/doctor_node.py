@@ -16,15 +16,7 @@ from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.home import NODE_KEY
 from comity.node.host.process_lock import has_process
-from comity.node.maintenance.doctor_findings import (
-    Check,
-    DoctorFinding,
-    Examination,
-    not_tried,
-    ok,
-    warning,
-    wrong,
-)
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
@@ -60,87 +52,74 @@ def _client(examined: Examination) -> NodeClient:
     return NodeClient.of_home(home.path, "reader", TIMEOUT_S).within((coalition or b"").hex())
 
 
-def answering(examined: Examination) -> Iterator[DoctorFinding]:
+def answering(examined: Examination) -> list[DoctorFinding]:
     """Check that the node answers on its socket, and keep its answers for other checks."""
     examined.is_up = has_process(examined.home.path)
     began = examined.clock.now()
     try:
         client = _client(examined)
-        status = client.status()
+        reported = client.status()
         answered = examined.clock.now()
         examined.asked = began, answered
         # If an answer is missing, the checks that need the node are not tried.
-        examined.answers |= {"status": status} | {name: ask(client) for name, ask in _ROUTES.items()}
+        examined.answers |= {"status": reported} | {name: ask(client) for name, ask in _ROUTES.items()}
     except NodeStartingError as exc:
-        yield warning("node", exc.message, "comity node status --until quorum")
-        return
+        return [warning("node", exc.message, "comity node status --until quorum")]
     except NodeNotRunningError:
         left = "; its next start removes the old socket" if examined.home.socket.exists() else ""
         text = f"no node runs here{left}. If it is a service or a container, start that. Otherwise run this"
-        yield warning("node", text, examined.start)
-        return
+        return [warning("node", text, examined.start)]
     except NodeError as exc:
         examined.is_up = True
-        yield wrong("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")
-        return
+        return [wrong("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")]
     except ConfigError as exc:
-        yield wrong("node", exc, examined.start)
-        return
+        return [wrong("node", exc, examined.start)]
     status = examined.answers["status"]
     if answered - began > SLOW_S:
         what = f"it took {answered - began} s to answer, because it or this machine is busy"
-        yield warning("node", what, "uptime")
-    elif not status["governance_complete"]:
+        return [warning("node", what, "uptime")]
+    if not status["governance_complete"]:
         what = "it runs, but the coalition's taxonomy or policies have not arrived, so it cannot vote"
-        yield warning("node", what, "comity node status --until quorum")
-    elif (own_log := status.get("log")) and own_log["set_back"]:
-        yield warning("node", "it runs, and does not vote")
-    elif not status["votes"]:
+        return [warning("node", what, "comity node status --until quorum")]
+    if (own_log := status.get("log")) and own_log["set_back"]:
+        return [warning("node", "it runs, and does not vote")]
+    if not status["votes"]:
         what = "it runs, and does not vote yet: it reads the records of other members first"
-        yield warning("node", what, "comity node status --until quorum")
-    else:
-        yield ok("node", f"it has run since {date_of(status['started'])}, and votes")
+        return [warning("node", what, "comity node status --until quorum")]
+    return [ok("node", f"it has run since {date_of(status['started'])}, and votes")]
 
 
-def epoch(examined: Examination) -> Iterator[DoctorFinding]:
+def epoch(examined: Examination) -> list[DoctorFinding]:
     """Check that the coalition file has the epoch that the node decides by."""
     file = examined.file
     if file is None or file.coalition is None:
-        yield not_tried("epoch", "it needs a founded coalition")
-        return
+        return [not_tried("epoch", "it needs a founded coalition")]
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
     if examined.runs:
         status = examined.answers["status"]
         held, held_id = int(status["epoch"]), str(examined.answers["coalition"]["epoch_id"])
         if status["coalition"] != file.coalition.hex():
-            yield wrong("epoch", "the node and the file belong to different coalitions", examined.join)
-            return
+            return [wrong("epoch", "the node and the file belong to different coalitions", examined.join)]
     elif examined.is_up:
-        yield not_tried("epoch", _SILENT)
-        return
+        return [not_tried("epoch", _SILENT)]
     else:
         path = examined.store
         stored = newest_epoch(path, file.coalition) if path is not None and path.exists() else None
         if stored is None:
-            yield not_tried("epoch", "the store holds none yet, or cannot be read")
-            return
+            return [not_tried("epoch", "the store holds none yet, or cannot be read")]
         held, held_id = stored[0], stored[1].hex()
     if held == number and held_id != newest.id.hex():
         text = f"file and node know two different epochs {number}: one of them was tampered with"
-        yield wrong("epoch", text, "comity coalition show --full")
-    elif held < number:
-        yield warning(
-            "epoch",
-            f"the file is at epoch {number}, the node at {held}: it takes the newer one when it starts",
-            examined.start,
-        )
-    elif held > number:
+        return [wrong("epoch", text, "comity coalition show --full")]
+    if held < number:
+        text = f"the file is at epoch {number}, the node at {held}: it takes the newer one when it starts"
+        return [warning("epoch", text, examined.start)]
+    if held > number:
         text = f"the node is at epoch {held}, the file at {number}: the node writes the file within a minute"
         command = "" if examined.runs else examined.start
-        yield warning("epoch", text if examined.runs else f"{text} of its start", command)
-    else:
-        yield ok("epoch", f"file and {'node' if examined.runs else 'store'} are at epoch {number}")
+        return [warning("epoch", text if examined.runs else f"{text} of its start", command)]
+    return [ok("epoch", f"file and {'node' if examined.runs else 'store'} are at epoch {number}")]
 
 
 def peers(examined: Examination) -> Iterator[DoctorFinding]:
@@ -180,43 +159,32 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("peer", sentence) if is_sound else warning("peer", sentence, "comity node status")
 
 
-def quorum(examined: Examination) -> Iterator[DoctorFinding]:
+def quorum(examined: Examination) -> list[DoctorFinding]:
     """Check that enough members are reachable to decide something."""
     if not examined.runs:
-        yield not_tried("quorum", _DOWN)
-        return
+        return [not_tried("quorum", _DOWN)]
     status = examined.answers["status"]
     counted = (
         f"{status['reachable']} of {len(status['members'])} members reachable;"
         f" votes that decide: {status['quorum']}"
     )
     if status["quorum_reachable"]:
-        yield ok("quorum", counted)
-    elif status.get("undecidable"):
+        return [ok("quorum", counted)]
+    if status.get("undecidable"):
         apart = f"{counted}: nothing can be decided. No decision is possible: {status['undecidable']}"
-        yield wrong("quorum", apart, "comity node status --until quorum")
-    elif not any(member["self"] for member in status["members"]):
-        yield not_tried("quorum", "this organization is not a member, and takes part in no decision")
-    else:
-        yield wrong(
-            "quorum",
-            f"{counted}: nothing can be decided"
-            + (
-                ""
-                if status["reachable"] < status["quorum"]
-                else ", because the votes of some members do not count"
-            ),
-            "comity node status --until quorum",
-        )
+        return [wrong("quorum", apart, "comity node status --until quorum")]
+    if not any(member["self"] for member in status["members"]):
+        return [not_tried("quorum", "this organization is not a member, and takes part in no decision")]
+    text = f"{counted}: nothing can be decided"
+    if status["reachable"] >= status["quorum"]:
+        text += ", because the votes of some members do not count"
+    return [wrong("quorum", text, "comity node status --until quorum")]
 
 
 def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the disk was not set back, and say how far the node's log is witnessed."""
-    log, path, key = (
-        examined.answers.get("status", {}).get("log"),
-        examined.store,
-        examined.keys.get(NODE_KEY),
-    )
+    log = examined.answers.get("status", {}).get("log")
+    path, key = examined.store, examined.keys.get(NODE_KEY)
     if log["set_back"] if log else not examined.is_up and path and key and is_set_back(path, key_id(key)):
         text = (
             "the disk was set back, or the store was changed. The node signs nothing until it has a new key"
@@ -257,15 +225,9 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
     lasting = [row for row in newest.values() if not _is_for_pull_request(row)]
     ending = [row for row in lasting if row["not_after"] < now + CREDENTIAL_DAYS_MIN * DAY_S]
     for row in ending[:LISTED_MAX]:
-        where = ""
-        if (realm := _realm(row)) != PRODUCTION:
-            where = f" in {realm}"
-        yield warning(
-            "credentials",
-            f"the credential for {row['subject_kind']}{where} expires on {date_of(row['not_after'])}",
-            _renewal_command(row),
-            about=row["subject"],
-        )
+        where = "" if _realm(row) == PRODUCTION else f" in {_realm(row)}"
+        text = f"the credential for {row['subject_kind']}{where} expires on {date_of(row['not_after'])}"
+        yield warning("credentials", text, _renewal_command(row), about=row["subject"])
     if len(ending) > LISTED_MAX:
         text = f"{len(ending) - LISTED_MAX} more expire within {CREDENTIAL_DAYS_MIN} days"
         yield warning("credentials", text, "comity credential list")
@@ -279,10 +241,8 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
     if not any(row in held for row in for_production or automation):
         where = " in production" if for_production else ""
-        text, command = (
-            f"there is none for automation{where}",
-            "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS",
-        )
+        text = f"there is none for automation{where}"
+        command = "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS"
         newest_row = max(for_production or automation, key=lambda row: row["not_after"], default=None)
         if newest_row is not None and newest_row["state"] == "expired":
             text = f"the credential for automation{where} expired on {date_of(newest_row['not_after'])}"
@@ -320,14 +280,8 @@ def _terms(credential: Any) -> str:
         ("--purpose", "purposes", []),
         ("--realm", "realms", [PRODUCTION]),
     )
-    words = [
-        word
-        for option, field, usual in terms
-        if credential[field] != usual
-        for value in credential[field]
-        for word in (option, value)
-    ]
-    return shlex.join(words)
+    unusual = ((option, credential[field]) for option, field, usual in terms if credential[field] != usual)
+    return " ".join(f"{option} {shlex.quote(value)}" for option, values in unusual for value in values)
 
 
 def _realm(credential: Any) -> str:
@@ -399,4 +353,4 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("published", f"{text}: remove the copy", about=version.asset)
 
 
-CHECKS: Final[tuple[Check, ...]] = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated)
+CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated)

@@ -6,7 +6,6 @@ import http.client
 import json
 import socket
 import ssl
-from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
@@ -23,49 +22,40 @@ _PATH: Final = "/api/people"
 """Without a session, only the page of a node answers it with `session_ended`."""
 
 
-def page(examined: Examination) -> Iterator[DoctorFinding]:
+def page(examined: Examination) -> list[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
     config = examined.config
     if config is None:
-        yield not_tried("page", "it needs valid settings")
-        return
+        return [not_tried("page", "it needs valid settings")]
     if not config.page_listen:
-        yield ok("page", "the node serves no web page: `listen` under [page] is not set")
-        return
+        return [ok("page", "the node serves no web page: `listen` under [page] is not set")]
     if not config.page_address:
-        yield ok("page", f"only this machine reaches it, at {config.page_listen}")
-        return
+        return [ok("page", f"only this machine reaches it, at {config.page_listen}")]
     if not examined.runs:
-        yield not_tried("page", "it needs a running node")
-        return
+        return [not_tried("page", "it needs a running node")]
     problem = _problem(config.page_address, config.page_listen)
     if problem:
         command = f"comity config check --home {examined.home.word}"
-        yield warning("page", f"{config.page_address}: {problem}", command)
-    else:
-        yield ok("page", f"browsers reach it at {config.page_address}")
+        return [warning("page", f"{config.page_address}: {problem}", command)]
+    return [ok("page", f"browsers reach it at {config.page_address}")]
 
 
-def login(examined: Examination) -> Iterator[DoctorFinding]:
+def login(examined: Examination) -> list[DoctorFinding]:
     """Ask the provider that the settings name, as the page does."""
     config = examined.config
     if config is None:
-        yield not_tried("login", "it needs valid settings")
-        return
+        return [not_tried("login", "it needs valid settings")]
     if not config.login_issuer:
-        yield ok("login", "only links of `comity page` log in: `issuer` under [login] is not set")
-        return
+        return [ok("login", "only links of `comity page` log in: `issuer` under [login] is not set")]
     try:
         Provider(examined.home.path, config).try_client()
     except ConfigError as exc:
-        yield wrong("login", exc)
+        return [wrong("login", exc)]
     except ProviderError as exc:
-        yield warning("login", f"only links of `comity page` log in now: {exc}")
+        return [warning("login", f"only links of `comity page` log in now: {exc}")]
     else:
-        yield ok(
-            "login",
-            f"{config.login_issuer} answers; a disabled person loses the page within {config.login_recheck_s} s",
-        )
+        text = f"a disabled person loses the page within {config.login_recheck_s} s"
+        return [ok("login", f"{config.login_issuer} answers; {text}")]
 
 
 def _problem(address: str, listen: str) -> str:

@@ -10,15 +10,7 @@ from typing import Final
 from comity.node.home.address import host_and_port
 from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
 from comity.node.home.worker_tokens import list_tokens
-from comity.node.maintenance.doctor_findings import (
-    Check,
-    DoctorFinding,
-    Examination,
-    not_tried,
-    ok,
-    warning,
-    wrong,
-)
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.doctor_machine import port_problem
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_values import date_of
@@ -94,10 +86,8 @@ def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
         return
     for token in tokens:
         if token.ends - now < SOON_S:
-            text, command = (
-                f"its token expired on {date_of(token.ends)}",
-                f"comity worker revoke {token.name}",
-            )
+            text = f"its token expired on {date_of(token.ends)}"
+            command = f"comity worker revoke {token.name}"
             if token.ends > now:
                 # The worker may still use it.
                 text = (
@@ -108,25 +98,23 @@ def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("workers", text, command, about=token.name)
 
 
-def separation(examined: Examination) -> Iterator[DoctorFinding]:
+def separation(examined: Examination) -> list[DoctorFinding]:
     """Look for processes of Dagster that run as the owner of the keys, or as root, and so can read the keys.
 
     This sees the processes of this machine at this moment, by the word `dagster` in their command line.
     """
     if not (PROCESSES / "self").exists():
-        yield not_tried("separation", "it needs /proc, which only Linux has")
-        return
+        return [not_tried("separation", "it needs /proc, which only Linux has")]
     owner = examined.home.path.stat().st_uid
     pids = sorted(_dagster_pids({owner, 0}))
     if not pids:
-        yield ok("separation", "no process of Dagster that is seen here can read the node's keys")
-        return
+        return [ok("separation", "no process of Dagster that is seen here can read the node's keys")]
     shown = ", ".join(map(str, pids[:SHOWN_MAX]))
     text = (
         f"Dagster runs as a user that can read the node's keys (process {shown}), and so can the code of its assets."
         " Run it as another user, with a token of its own (docs/operate.md#run-dagster-as-a-separate-user)"
     )
-    yield warning("separation", text, "comity worker issue NAME --asset PATTERN")
+    return [warning("separation", text, "comity worker issue NAME --asset PATTERN")]
 
 
 def _dagster_pids(users: set[int]) -> Iterator[int]:
@@ -143,4 +131,4 @@ def _dagster_pids(users: set[int]) -> Iterator[int]:
             yield int(folder.name)
 
 
-CHECKS: Final[tuple[Check, ...]] = (workers, separation)
+CHECKS: Final = (workers, separation)

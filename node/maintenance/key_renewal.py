@@ -135,7 +135,7 @@ def renew(
     signer = hands[0].organization(organization_key, hands[0].coalition_id())
     card = read_card(hand.home.card)
     authors = {within: _author(signer, within, organization_key) for within in hands}
-    held = {within: _held(within, within.coalition(), signer.member) for within in hands}
+    held = {within: _held(within, signer.member) for within in hands}
     void = [record for records in held.values() for record in records.void]
     wanted = _named(void, again)
     running = _is_running(hands[0], needed=taken is not None)
@@ -155,15 +155,11 @@ def renew(
         signed.append(_sign(within, author, (card, newer), certificate, records, taken))
     # Nothing is written before the last signature: the organization's key may be in a device that fails.
     _stage(hand.home, seeds, taken)
-    for within, new_records in zip(authors, signed, strict=True):
-        _add_to_file(
-            within.home,
-            within.coalition(),
-            newer,
-            (new_records.certificate, *new_records.anew.values(), *new_records.back),
-        )
+    for within, renewal in zip(authors, signed, strict=True):
+        issued = (renewal.certificate, *renewal.anew.values())
+        _add_to_file(within.home, within.coalition(), newer, (*issued, *renewal.back))
         if running:
-            _publish(within, (new_records.certificate, *new_records.anew.values()))
+            _publish(within, issued)
     write_card(hand.home.card, newer)
     _put_in_place(hand.home, names, taken)
     anew = {was: new for renewal in signed for was, new in renewal.anew.items()}
@@ -321,8 +317,8 @@ def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> N
         companion(left).unlink(missing_ok=True)
 
 
-def _held(hand: Hand, file: CoalitionFile, member: str) -> RecordsInForce:
-    directory = KeyDirectory()
+def _held(hand: Hand, member: str) -> RecordsInForce:
+    file, directory = hand.coalition(), KeyDirectory()
     for epoch in file.epochs:
         directory.admit_members(epoch_of(epoch).members)
     records = [
@@ -411,7 +407,7 @@ def held_credentials(hand: Hand, member: str) -> list[SignedRecord]:
         ConfigError: the home belongs to no coalition.
         StoreError: the store cannot be read.
     """
-    return [r for r in _held(hand, hand.coalition(), member).counting if r.header.kind == "credential"]
+    return [r for r in _held(hand, member).counting if r.header.kind == "credential"]
 
 
 def _holder(record: SignedRecord) -> PublicKey | None:

@@ -6,7 +6,6 @@ import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
-from comity.attestation.authority.signing import SigningKey
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.home.address import is_local, listen_address
@@ -153,5 +152,4 @@ def _organization_key(
     if path.exists():
         return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public
     secret = passphrase(path) if encrypt else None
-    key: SigningKey = create_key(path, passphrase=secret)
-    return key.public
+    return create_key(path, passphrase=secret).public

@@ -127,11 +127,8 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
     if planned.rows:
         count, end = store.leaves_among(planned.rows)
         keys = store.held.node_keys if store.held is not None else ()
-        own = [
-            control
-            for record in planned.controls
-            if record.header.key in keys and (control := decoded(record, Observation))
-        ]
+        signed = (decoded(record, Observation) for record in planned.controls if record.header.key in keys)
+        own = [control for control in signed if control]
         # A record that is missing without a pruning may have been a change of control.
         missing = store.missing_from(max([0, *(number_in(c.body.parameters, "position") for c in own)]))
         sign({"before": planned.before, "records": count, "position": end, "controls": len(own) + missing})

@@ -32,10 +32,9 @@ def write_service_unit(home: Home) -> Path:
         # The program and the home can be in the home folder of the user.
         ("ProtectHome=yes\n", "ProtectHome=read-only\n"),
     ):
-        first, match, last = text.partition(before)
-        if not match:
+        if before not in text:
             raise AssertionError(f"{UNIT} lacks {before!r}")
-        text = f"{first}{after}{last}"
+        text = text.replace(before, after, 1)
     path = home.path / UNIT
     write_file(path, text.encode(), mode=PUBLIC)
     return path
