@@ -65,8 +65,8 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
     """Check that a look at a table could confirm its permit.
 
     Raises:
-        UnwritableError: the permit has obligations about values, groups by a withheld column, or withholds a column
-            that the step has `declared`.
+        UnwritableError: the permit has obligations about values, counts by a withheld column or by replaced persons,
+            or withholds a column that the step has `declared`.
     """
     cure = "Hand Comity a comity.Query or a data frame"
     if changes_values(permitted) or withheld_groups(permitted):
