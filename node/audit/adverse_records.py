@@ -47,7 +47,7 @@ _WORDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """An adverse record that counts against another record.
+    """The adverse record `said`, which counts against `target`.
 
     Attributes:
         what: one word, such as `revoked` or `marked`.
@@ -120,11 +120,7 @@ class _Verified(dict[bytes, Any]):
 
 
 class Findings:
-    """Finds the adverse records that count.
-
-    Args:
-        against: finds the adverse records that name a record, whoever wrote them.
-    """
+    """Finds the adverse records that count. `against` returns all that name a record, whoever wrote them."""
 
     def __init__(self, past: PastGovernance, against: RecordsAbout) -> None:
         self._past, self._against = past, against
@@ -220,7 +216,7 @@ class Findings:
                     yield Finding(objection, record, what, (objection.id, *(rule.id for rule in rules)))
 
     def _rules_that_count(self, report: AnyRecord, target: AnyRecord) -> list[Stored]:
-        """The taxonomy and policies of the newest epoch if a report counts under them; otherwise empty."""
+        """The newest taxonomy and policies; empty if they disallow the report, or it or its authority is taken back."""
         rules = self._past.newest_rules()
         for step in way_up(report, self._links):
             adverse = (

@@ -107,7 +107,7 @@ class Bundler:
         return cast("Any", closure)(targets, find)  # type: ignore[no-any-return]
 
     def _provable(self, targets: Iterable[bytes]) -> list[bytes]:
-        """Those of the targets that lack no dependency. No record is looked at twice if it lacks none."""
+        """The targets that lack no dependency. Adds the others to `unproved`, and visits a sound record only once."""
         sound: set[bytes] = set()
         for target in targets:
             seen: set[bytes] = set()

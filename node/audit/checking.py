@@ -187,7 +187,7 @@ class _RowChecker:
         self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 
     def compare(self, rows: list[Row]) -> None:
-        """Compare the rows of one matter."""
+        """Require that the rows of one matter follow from their bundle, or say that they have none."""
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
             if any(row.bundle or UNPROVED not in row.own_word for row in rows):

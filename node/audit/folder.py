@@ -45,7 +45,7 @@ class Statement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
     `v` is 5 for a report, 4 for one whose sentences are unchecked, 3 for one without reviewers, and 2 for one without
-    a log. It is 1 for usage, and for the reports of `first_form`.
+    a log. It is 1 for usage, and for the reports of `rows_v1`.
     """
 
     v: Literal[1, 2, 3, 4, 5] = 1
@@ -103,8 +103,6 @@ def sign(folder: Path, statement: Statement, author: Author, store: History, bun
 
 @dataclass(frozen=True, slots=True)
 class VerifiedBundle:
-    """The contents of a bundle that was verified."""
-
     report: Report
     targets: list[Stored]
     epochs: list[Stored]

@@ -153,10 +153,7 @@ class LogWriter:
         return min(*firsts, size), max(ends)
 
     def _earlier_checkpoints(self, keys: Keys) -> Iterator[SignedCheckpoint]:
-        """Of each log in the earlier report: its newest checkpoint, and its first with the newest rules.
-
-        They keep only the node's own time.
-        """
+        """Each earlier log's newest checkpoint, and its first with the newest rules, without witnesses' lines."""
         if (earlier := self._earlier) is None:
             return
         for origin, first in earlier.stated.firsts().items():

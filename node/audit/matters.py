@@ -44,10 +44,7 @@ def adverse(store: History) -> RecordsAbout:
 def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Find) -> Matter:
     """The matter of an intent. Only its own organization decides on it, and records its results.
 
-    It has each member's newest vote, unless a decision is as new.
-
-    Args:
-        against: finds the adverse records about a record.
+    It has each member's newest vote, unless a decision is as new. `against` finds only adverse records.
     """
     member, needed, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
     for record in about(intent.id):
@@ -116,7 +113,7 @@ def is_about_copies(record: Stored) -> bool:
 
 
 def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
-    """False for a look, a kept copy or a deletion by somebody who cannot have seen it. Anybody can sign that."""
+    """A look or another claim in `NEED_VERSION` counts only from the version's writer. Anybody could sign it."""
     if observation.body.claim not in NEED_VERSION:
         return True
     if version is None or not _is_version(version):

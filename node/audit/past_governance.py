@@ -23,7 +23,7 @@ _SPIFFE = "spiffe://"
 
 
 class PastGovernance:
-    """Answers about records of any time.
+    """Looks up the epoch, classes and people behind a record of any time.
 
     Attributes:
         member, now: the organization that makes the report, and the time of the report.

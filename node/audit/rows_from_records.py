@@ -281,7 +281,7 @@ class Request:
         return row
 
     def standing(self, row: Row, *, is_withdrawn: bool, is_declined: bool) -> str:
-        """The outcome of a row without a decision."""
+        """The outcome of a row without a decision. A decline shows only while the votes ask for an approval."""
         if is_withdrawn:
             return "withdrawn"
         if is_declined and "approval" in row.causes:

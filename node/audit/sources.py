@@ -34,8 +34,6 @@ _VOTES_ARRIVE_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Everything that a report is made from."""
-
     hand: Hand
     store: History
     past: PastGovernance

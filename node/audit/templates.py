@@ -10,7 +10,7 @@ import msgspec
 
 
 class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One demand.
+    """One demand of a law or a review. `at` is its place in the source.
 
     Attributes:
         answer, cannot: what the records show of it, and what they cannot show.

@@ -144,7 +144,7 @@ def disputes(
 def _objections(
     store: History, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
 ) -> Iterator[tuple[str, str]]:
-    """Reasons against versions that a line names, and that the payer has not in the same line."""
+    """Dispute named versions that the payer's line lacks, except others' unheld ones under an unrefused intent."""
     counted = Counter(held.values())
     for version_id, intent in (pair for pair in named.items() if pair[0] not in held):
         if len(store.read) > READ_MAX:

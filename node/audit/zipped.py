@@ -191,7 +191,7 @@ def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
 
 
 def _target(name: PurePosixPath, root: PurePosixPath) -> str:
-    """The path of a file in the temporary folder."""
+    """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
     target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
     if _DEVICE.search(target):
         raise _unsafe(name, "names a device of Windows")

@@ -5,7 +5,7 @@ a backup while the node runs.
 
 Anyone who has a backup can read what the node kept, open its sealed files, and connect in the node's place. Nobody can
 sign with it: a home that is made from a backup gets a new key for its records, which its organization certifies
-(`renewal`). So records that the node signed and then forgot are never contradicted under the same key.
+(`key_renewal`). So records that the node signed and then forgot are never contradicted under the same key.
 """
 
 from __future__ import annotations
@@ -89,7 +89,6 @@ def write_backup(
     the indexes of subjects.
 
     Args:
-        force: overwrite an existing file.
         new_secret: replace the secret that seals new versions.
         told: is called with a few words when each step begins.
 
@@ -175,7 +174,7 @@ def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
 
 
 def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
-    """Yield the name and path of each file that a backup copies. The settings say where two secrets are."""
+    """The files that a backup copies, by their names in it. The settings say where two secrets are."""
     yield from _present(home, "copied").items()
     for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
         if secret:

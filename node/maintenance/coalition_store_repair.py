@@ -145,11 +145,7 @@ def _unfinished(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_S
 
 
 def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
-    """The start in another coalition under which a twin is recorded, as `actuations` chooses it.
-
-    Raises:
-        Refused: `start_unknown`.
-    """
+    """The start in another coalition under which a twin is recorded, as `actuations` chooses it."""
     started = source.core.holdings.get(version.start, Start)
     twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
     if not twins:

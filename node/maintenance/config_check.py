@@ -81,7 +81,6 @@ def check_home(home: Home) -> CheckedHome:
 
 
 def _require_files(home: Home) -> None:
-    """Check that the files of a home exist. The error names the command that makes the missing file again."""
     remedies = {home.config: "`comity node init` creates a node directory"}
     for name in (NODE_KEY, TRANSPORT_KEY):
         remedies[home.key(name)] = "`comity key lost node` gives the node a new one"
@@ -108,11 +107,7 @@ def _compare_card(home: Home, config: Config, document: TomlDocument) -> None:
 
 
 def _compare_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
-    """Check that the settings name members of the coalition, and do not list the node itself as a peer.
-
-    Raises:
-        ConfigError: a name is wrong.
-    """
+    """Check that the settings name members of the coalition, and do not list the node itself as a peer."""
     newest = (file.epochs[-1] if file.epochs else file.draft for file in files)
     members = [member.id for epoch in newest if epoch is not None for member in epoch_of(epoch).members]
     if config.member not in members:

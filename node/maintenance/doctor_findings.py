@@ -73,7 +73,6 @@ class Examination:
     """The facts about a home that earlier checks have found, for the checks that need them.
 
     Attributes:
-        environment: variables of this process.
         entered: whether the home exists and this user may look into it.
         config, file: the settings and the coalition file; None if they are not sound.
         epoch: the newest epoch of the file.
@@ -112,7 +111,6 @@ class Examination:
 
     @property
     def join(self) -> str:
-        """The command that takes a coalition file into the home."""
         return f"comity coalition join FILE --home {self.home.word}"
 
     @property

@@ -73,7 +73,6 @@ def home(examined: Examination) -> list[DoctorFinding]:
 
 
 def settings(examined: Examination) -> list[DoctorFinding]:
-    """Check that a node accepts `node.toml`."""
     try:
         examined.config = config = read_config(examined.home.config)
     except ConfigError as exc:

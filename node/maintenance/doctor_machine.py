@@ -115,9 +115,6 @@ def environment(examined: Examination) -> list[DoctorFinding]:
     return [ok("environment", text)]
 
 
-# Port
-
-
 def port(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the node has its ports, or could have them."""
     if examined.config is None:
@@ -156,11 +153,7 @@ def port_problem(check: str, key: str, host: str, number: int, about: str = "") 
         yield wrong(check, text, f"ss -ltnp 'sport = :{number}'", about)
 
 
-# Disk and store
-
-
 def disk(examined: Examination) -> list[DoctorFinding]:
-    """Check that the disk of the store has free space."""
     place = examined.store.parent if examined.store is not None else examined.home.path
     try:
         free = shutil.disk_usage(place).free

@@ -256,7 +256,6 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def _renewal_command(credential: Any) -> str:
-    """Return the command that issues a credential like this one, for the time after it."""
     kind = credential["subject_kind"]
     options = "--kind automation --node-key" if kind == "automation" else f"--kind {kind}"
     return (
@@ -266,7 +265,6 @@ def _renewal_command(credential: Any) -> str:
 
 
 def _is_for_pull_request(credential: Any) -> bool:
-    """Return whether a credential is for the preview of a pull request, as `comity preview start` issues it."""
     life: int = credential["not_after"] - credential["not_before"]
     return _realm(credential) != PRODUCTION and life < PREVIEW_DAYS * DAY_S
 

@@ -70,7 +70,6 @@ class GovernanceRecords:
     Attributes:
         epochs: the chain in force, from the genesis on.
         bodies: the taxonomies and policies of these epochs.
-        certificates: the certificates of the members' nodes.
         commits: the commits that chose these epochs, if ballots did.
         addresses: those that nodes state, by the name of the node.
     """
@@ -174,7 +173,6 @@ def _with_keys(nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]) -> 
 
 
 def _node(certificate: SignedRecord) -> NodeEntry:
-    """Return the node that a certificate names, without addresses."""
     body = decode_body(certificate)
     if not isinstance(body, NodeCertificate):
         raise ConfigError(f"record {certificate.id.hex()[:16]} is not a certificate of a node")

@@ -24,12 +24,7 @@ from comity.protocol.errors import ConfigError, VerificationError
 
 @dataclass(frozen=True, slots=True)
 class UnsignedEpoch:
-    """An epoch in a coalition file that cannot be joined yet.
-
-    Attributes:
-        members: the members that have not signed it.
-        todo: what to do next, with the commands.
-    """
+    """An epoch that cannot be joined until `members` sign it. `todo` has the next steps, with their commands."""
 
     epoch: int
     members: tuple[str, ...]
@@ -50,7 +45,6 @@ class JoinResult:
 
     Attributes:
         file: the coalition file that the home has now.
-        changed: whether joining changed the home.
         left: the epoch of the file that was not joined; None if there is none.
         told: whether the running node has the records.
         problem: why the running node did not take them; empty if it did, or if no node runs.

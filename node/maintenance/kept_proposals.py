@@ -40,11 +40,7 @@ def proposal_file(home: Home, draft: bytes) -> Path:
 
 
 def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
-    """A coalition file for each proposal, by the id of its draft. Runs in the worker's thread.
-
-    Args:
-        file: the coalition file of the home, which ends at the newest epoch.
-    """
+    """By draft id, the home's `file` with each proposal that follows its last epoch. Runs in the worker's thread."""
     newest = file.epochs[-1].id if file.epochs else None
     drafts = (draft for draft in core.choosing.drafts if draft.verified.body.previous == newest)
     return {draft.record.id: _file_with_draft(core, file, draft) for draft in drafts}

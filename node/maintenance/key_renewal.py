@@ -55,11 +55,7 @@ ALL: Final = "all"
 
 @dataclass(frozen=True, slots=True)
 class KeyTheft:
-    """A theft of the node's keys.
-
-    Attributes:
-        since: from when their signatures are in doubt, in seconds since 1970; 0 if nobody knows.
-    """
+    """Signatures of the node's stolen keys are in doubt from `since` on, in seconds since 1970; 0 if nobody knows."""
 
     since: int = 0
 
@@ -195,11 +191,7 @@ def _sign(
     held: RecordsInForce,
     taken: KeyTheft | None,
 ) -> _RenewalRecords:
-    """Sign the records of one coalition for the newer of two cards.
-
-    Args:
-        held: the organization's records there, with only those void ones that are to be signed again.
-    """
+    """Sign one coalition's records for the newer of two cards. All records in `held.void` are signed again."""
     card, newer = cards
     # A thief of the newest key may have the earlier ones, too: none of them was revoked when it was replaced. An
     # interrupted call may already have written the card, or certified the new key.
@@ -318,6 +310,7 @@ def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> N
 
 
 def _held(hand: Hand, member: str) -> RecordsInForce:
+    """A record counts if it names an authority, or if a present key of the organization has signed it."""
     file, directory = hand.coalition(), KeyDirectory()
     for epoch in file.epochs:
         directory.admit_members(epoch_of(epoch).members)
@@ -342,10 +335,7 @@ def _held(hand: Hand, member: str) -> RecordsInForce:
 
 
 def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
-    """Return whether an organization's key has signed a record.
-
-    The store is not trusted here: it may come from a backup that somebody else wrote.
-    """
+    """Whether an organization's key signed a record. The store may come from a backup that somebody else wrote."""
     try:
         verify(record, directory)
     except (VerificationError, DecodeError):

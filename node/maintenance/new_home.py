@@ -119,10 +119,7 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
 
 
 def _reachable(listen: str, notes: list[str]) -> tuple[str, ...]:
-    """Return `listen` for the card, or nothing if it has no fixed port or names no single host.
-
-    Notes tell the user why the card has no address.
-    """
+    """Return `listen` for the card, or nothing if it has no fixed port or names no single host; a note says which."""
     _, kind, host, _, port = listen.split("/")
     if port == "0":
         notes.append(

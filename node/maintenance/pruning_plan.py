@@ -48,7 +48,7 @@ _STAY: Final = kinds_with("never_pruned")
 _TAKEN_BACK: Final = frozenset({"rolled_back", "quarantined"})
 
 OnPruneProgress = Callable[[str, int], object]
-"""Receives progress: what is done, and how many records it has gone through."""
+"""Receives the current stage, and the number of records that it has gone through."""
 
 
 @dataclass(slots=True)
@@ -160,7 +160,7 @@ def _needed(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[b
 def _standing(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
     """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back.
 
-    If versions of the slot are approved one by one, all follow that may still wait or be the last approved one.
+    If one of them waited for approval, go `VERSIONS_BACK_MAX` back: these may still wait, or be the last approved one.
     """
     sound, version, seen, has_results = 0, newest, 0, False
     while version and (sound < SOUND_KEPT or (has_results and seen <= VERSIONS_BACK_MAX)):
