@@ -27,8 +27,8 @@ def start_of_day(core: CoalitionCore) -> int:
 
 def suspensions(core: CoalitionCore, credential: AnyRecord) -> list[int]:
     """The ends of the suspensions of a credential."""
-    said = core.holdings.adverse_about({credential.id})
-    return [each.body.until for each in said if isinstance(each.body, Suspension)]
+    adverse = core.holdings.adverse_about({credential.id})
+    return [record.body.until for record in adverse if isinstance(record.body, Suspension)]
 
 
 def suspended_until(core: CoalitionCore, credential: VerifiedRecord[Credential]) -> int:
@@ -39,7 +39,7 @@ def suspended_until(core: CoalitionCore, credential: VerifiedRecord[Credential])
 def parted(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
     """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
     patterns = list(patterns)
-    makes = [each for each in patterns if not source_of(each)]
-    if any(pattern_within(extract_of(member, "*/**"), each) for each in patterns):
+    makes = [pattern for pattern in patterns if not source_of(pattern)]
+    if any(pattern_within(extract_of(member, "*/**"), pattern) for pattern in patterns):
         return ["*/**"], makes
-    return [source for each in patterns if (source := source_of(each))], makes
+    return [source for pattern in patterns if (source := source_of(pattern))], makes

@@ -114,10 +114,10 @@ def credentials_for(core: CoalitionCore, public: str) -> list[VerifiedRecord[Cre
         Refused: `form_invalid`.
     """
     key = key_of(public)
-    found = [record for record in core.holdings.every(Credential) if record.body.key == key]
+    of_key = [record for record in core.holdings.every(Credential) if record.body.key == key]
     own = core.identity.member
-    mine = newest_of_each((record for record in found if record.member == own), CREDENTIALS_MAX)
-    return [*mine, *newest_of_each((record for record in found if record.member != own), CREDENTIALS_MAX)]
+    mine = newest_of_each((record for record in of_key if record.member == own), CREDENTIALS_MAX)
+    return [*mine, *newest_of_each((record for record in of_key if record.member != own), CREDENTIALS_MAX)]
 
 
 # Whether an approval would count
@@ -136,7 +136,7 @@ def entitlements(
     """
     rows, now = list[Json](), core.clock.now()
     replaced = replaced_since(core, now)
-    for record, why in _judged(core, intent, credentials_for(core, public), wanted):
+    for record, why in _credentials_with_reasons(core, intent, credentials_for(core, public), wanted):
         rows.append(
             {
                 "credential": record.id.hex(),
@@ -163,28 +163,31 @@ def entitled(
     If not, the text says why an approval under the first credential would not help.
     """
     first = ""
-    for record, why in _judged(core, intent, credentials, wanted):
+    for record, why in _credentials_with_reasons(core, intent, credentials, wanted):
         if not why:
             return True, ""
         first = first or _sentence(why, core, intent, record)
     return False, first
 
 
-def _judged(
+def _credentials_with_reasons(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     credentials: Iterable[VerifiedRecord[Credential]],
     wanted: frozenset[str],
 ) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
     """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
-    given = {
+    used = {
         record.authority
         for record in approvals_of(core, intent)
         if approval_state(core, record, intent) == "counts"
     }
     closed = _why_closed(core, intent)
     for record in credentials:
-        yield record, "approved" if record.id in given else closed or _why_not(core, intent, record, wanted)
+        yield (
+            record,
+            "approved" if record.id in used else closed or _why_no_help(core, intent, record, wanted),
+        )
 
 
 def _why_closed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
@@ -204,14 +207,14 @@ def _is_spoken_against(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> b
         return False
 
 
-def _why_not(
+def _why_no_help(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     record: VerifiedRecord[Credential],
     wanted: frozenset[str],
 ) -> Cause | str:
     """The reason why an approval under a credential would change nothing on an open intent; empty if it would help."""
-    chain = _chain_for(core, intent, record.id)
+    chain = _approver_chain(core, intent, record.id)
     if not isinstance(chain, Chain):
         return chain
     return "" if wanted & classes_held(core, chain.classes) else "not_wanted"
@@ -225,11 +228,11 @@ def classes_held(core: CoalitionCore, classes: Iterable[str]) -> frozenset[str]:
     governance = core.holdings.governance()
     entries = governance.taxonomy.classes if governance is not None else ()
     return frozenset(
-        classes_above(classes, {each.name: each.within for each in entries if each.within is not None})
+        classes_above(classes, {entry.name: entry.within for entry in entries if entry.within is not None})
     )
 
 
-def _chain_for(
+def _approver_chain(
     core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
 ) -> Chain | Cause | str:
     governance = core.holdings.governance()
@@ -237,15 +240,15 @@ def _chain_for(
         return "governance_missing"
     t = t or core.clock.now()
     links = [*chain_of(credential, core.holdings), *chain_of(intent.body.credential, core.holdings)]
-    taken = {link.id for link in links if state_of(core, link)}
-    relied = {link.id: link for link in links if link.id not in taken}
-    if taken & {link.id for link in chain_of(credential, core.holdings)}:
+    revoked = {link.id for link in links if state_of(core, link)}
+    relied = {link.id: link for link in links if link.id not in revoked}
+    if revoked & {link.id for link in chain_of(credential, core.holdings)}:
         return "credential_taken_back"
     requester = read_chain(intent.body.credential, relied, governance.epoch, governance.taxonomy, t)
     if not isinstance(requester, Chain):
         return "requester_unknown"
-    found = approving_chain(credential, intent, requester, relied, governance.epoch, governance.taxonomy, t)
-    return found.cause if isinstance(found, Finding) else found
+    chain = approving_chain(credential, intent, requester, relied, governance.epoch, governance.taxonomy, t)
+    return chain.cause if isinstance(chain, Finding) else chain
 
 
 def _sentence(
@@ -265,8 +268,8 @@ def _sentence(
 
 def approvals_of(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
-    said = (each for words in words_on(core, intent) for each in words if each.body.claim == "approval")
-    return sorted(said, key=lambda r: (r.header.at, r.id), reverse=True)
+    approvals = (word for words in words_on(core, intent) for word in words if word.body.claim == "approval")
+    return sorted(approvals, key=lambda r: (r.header.at, r.id), reverse=True)
 
 
 def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
@@ -277,14 +280,14 @@ def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[V
     members: defaultdict[str, defaultdict[tuple[bytes, bytes], list[SignedRecord]]] = defaultdict(
         lambda: defaultdict(list)
     )
-    found = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
-    for word in sorted(found, key=_age, reverse=True):
+    statements = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
+    for word in sorted(statements, key=_age, reverse=True):
         people, header = members[word.header.member], word.header
         person = header.key, header.authority or b""
         if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
             people[person].append(word)
     of_people = (words for people in members.values() for words in people.values())
-    return [core.holdings.get_all((each.id for each in words), Observation) for words in of_people]
+    return [core.holdings.get_all((word.id for word in words), Observation) for words in of_people]
 
 
 def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
@@ -328,15 +331,15 @@ def why_not_counted(
         return "shown_something_else"
     if record.authority is None or record.role != "subject":
         return "not_an_approval"
-    chain = _chain_for(core, intent, record.authority, t)
+    chain = _approver_chain(core, intent, record.authority, t)
     return "" if isinstance(chain, Chain) else chain
 
 
-def _said_not_counted(why: Cause | str) -> str:
+def _not_counted_sentence(why: Cause | str) -> str:
     """Say why an approval does not count, for readers who did not give it."""
     code = why.code if isinstance(why, Cause) else why
-    told = NOT_COUNTED.get(code) or _WORDS.get(code)
-    return told or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
+    sentence = NOT_COUNTED.get(code) or _WORDS.get(code)
+    return sentence or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
 
 
 def approvals_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
@@ -357,7 +360,7 @@ def approval_row(
         "realm": record.header.realm,
         "state": _state_for(why),
         "reason": why.code if isinstance(why, Cause) else why,
-        "why": _said_not_counted(why),
+        "why": _not_counted_sentence(why),
     }
 
 

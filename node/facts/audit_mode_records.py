@@ -30,7 +30,7 @@ class AuditMode(NamedTuple):
 
     def parts(self) -> list[dict[str, Parameter]]:
         """The parameters of the records that state this. `more` is the number of records that follow."""
-        text = " ".join(quote(each, safe="*/!") for each in self.patterns)
+        text = " ".join(quote(pattern, safe="*/!") for pattern in self.patterns)
         pieces = [text[at : at + NAME_BYTES_MAX] for at in range(0, len(text), NAME_BYTES_MAX)]
         parts = [pieces[at : at + len(_PIECES)] for at in range(0, len(pieces) or 1, len(_PIECES))]
         return [

@@ -50,7 +50,7 @@ def realm_under(credential: Credential) -> str:
 
 def automation_in(core: CoalitionCore, preview: str) -> bytes | None:
     """The newest credential for automation that gives rights in this preview alone, and none in production."""
-    return _newest(core, (each for each in _automations(core).records if realm_under(each.body) == preview))
+    return _pick(core, (held for held in _automations(core).records if realm_under(held.body) == preview))
 
 
 def _own_automation(core: CoalitionCore) -> bytes | None:
@@ -59,8 +59,8 @@ def _own_automation(core: CoalitionCore) -> bytes | None:
     If there ever was one for production, only those for production count: a credential for a preview turns no other run
     into a preview, even after the one for production has ended.
     """
-    own = _automations(core)
-    return _newest(core, own.for_production or own.records)
+    automations = _automations(core)
+    return _pick(core, automations.for_production or automations.records)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,28 +83,28 @@ _chosen: Final[WeakKeyDictionary[CoalitionCore, _Automations]] = WeakKeyDictiona
 
 
 def _automations(core: CoalitionCore) -> _Automations:
-    state, own = core.holdings.state, core.identity
+    state, identity = core.holdings.state, core.identity
     known = _chosen.get(core, _Automations())
     if known.count != state.count("credential"):
-        found = [
+        records = [
             record
             for record in core.holdings.every(Credential)
-            if record.member == own.member
+            if record.member == identity.member
             and record.body.subject_kind == "automation"
-            and record.body.key == own.author.signer.public
+            and record.body.key == identity.author.signer.public
         ]
-        found.sort(key=lambda r: (r.header.at, r.header.number, r.id), reverse=True)
-        for_production = tuple(record for record in found if PRODUCTION in record.body.realms)
-        known = _Automations(state.count("credential"), tuple(found), for_production, known.revoked)
+        records.sort(key=lambda r: (r.header.at, r.header.number, r.id), reverse=True)
+        for_production = tuple(record for record in records if PRODUCTION in record.body.realms)
+        known = _Automations(state.count("credential"), tuple(records), for_production, known.revoked)
         _chosen[core] = known
     return known
 
 
-def _newest(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
+def _pick(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
     now, revoked = core.clock.now(), _automations(core).revoked
     governance = core.holdings.governance()
-    known = {each.name for each in governance.taxonomy.classes} if governance is not None else set[str]()
+    known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
     refused: bytes | None = None
     for record in newest_first:
         if record.id in revoked or not record.body.not_before <= now < record.body.not_after:

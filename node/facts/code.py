@@ -73,8 +73,8 @@ def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
             f"the credential is from before a restore, which is not confirmed yet ({core.restored.command})"
         )
     relied = {link.id: link for link in links}
-    found = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
-    return found if isinstance(found, Chain) else cause_sentence(found.cause.code, found.cause.parameters)
+    chain = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
+    return chain if isinstance(chain, Chain) else cause_sentence(chain.cause.code, chain.cause.parameters)
 
 
 def _standing(core: CoalitionCore, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
@@ -102,7 +102,7 @@ def statement_row(
         "kind": "agent" if "agent" in kinds else "person" if kinds == {"person"} else "automation",
         "not_after": record.body.not_after,
         "assets": assets_of(record.body),
-        "digests": [each.hex() for each in record.header.subject],
+        "digests": [digest.hex() for digest in record.header.subject],
         "revision": str(record.body.parameters.get("revision", "")),
         "state": "does not count" if problem else state,
         "why": chain if isinstance(chain, str) else problem,
@@ -126,7 +126,7 @@ def changes_in(core: CoalitionCore, old: Lists | None, new: Lists | None) -> Cod
     before, now = files_in(core, old, new), files_in(core, new, old)
     changed = sorted(path for path in before.keys() & now.keys() if before[path] != now[path])
     added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
-    more = sum(len(each[PATHS_MAX:]) for each in (changed, added, removed))
+    more = sum(len(paths[PATHS_MAX:]) for paths in (changed, added, removed))
     return CodeChanges(
         changed=changed[:PATHS_MAX], added=added[:PATHS_MAX], removed=removed[:PATHS_MAX], more=more
     )
@@ -140,11 +140,11 @@ def changes_between(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> 
 def changes_said(changes: CodeChanges) -> str:
     """Changes in words, such as `changed a.py; added b.py`."""
     paths = zip(_CHANGES, (changes["changed"], changes["added"], changes["removed"]), strict=True)
-    said = [f"{kind} {', '.join(map(named, some))}" for kind, some in paths if some]
-    return "; ".join(said) + (f"; {changes['more']} more files differ" if changes["more"] else "")
+    phrases = [f"{kind} {', '.join(map(named, some))}" for kind, some in paths if some]
+    return "; ".join(phrases) + (f"; {changes['more']} more files differ" if changes["more"] else "")
 
 
-def _review_said(row: CodeStatement) -> str:
+def _review_phrase(row: CodeStatement) -> str:
     by = f"that CI ({row['by']}) reported" if row["kind"] == "automation" else f"by {row['by']}"
     return f"the review {by} at {date_of(row['at'])}"
 
@@ -170,16 +170,16 @@ class Code:
 
     @cached_property
     def held(self) -> list[VerifiedRecord[Observation]]:
-        found = statements_about(self.core, self.source) if self.source is not None else []
-        return [each for each in found if covers(each.body, self.asset)]
+        statements = statements_about(self.core, self.source) if self.source is not None else []
+        return [record for record in statements if covers(record.body, self.asset)]
 
     @cached_property
     def signed(self) -> list[SignedStatement]:
         """The statements that are in force, under credentials that cover the asset."""
-        chains = ((each, _standing(self.core, each)[1]) for each in self.held)
+        chains = ((record, _standing(self.core, record)[1]) for record in self.held)
         return [
-            SignedStatement(each, chain)
-            for each, chain in chains
+            SignedStatement(record, chain)
+            for record, chain in chains
             if isinstance(chain, Chain) and self._covers(chain)
         ]
 
@@ -189,22 +189,24 @@ class Code:
         return Chain(tuple(links)) if links else None
 
     def _covers(self, chain: Chain) -> bool:
-        return any(pattern_matches(each, name) for each in chain.own.assets for name in names_of(self.asset))
+        return any(pattern_matches(glob, name) for glob in chain.own.assets for name in names_of(self.asset))
 
     def problem(self, chain: Chain, claim: str = REVIEWED) -> str:
         """The reason why a statement under a chain does not count for this code; empty if it counts."""
-        own, intent = chain.own, self.intent
+        credential, intent = chain.own, self.intent
         if not self._covers(chain):
-            return f"the credential of {own.subject} does not cover {assets_as_written(self.asset)}"
+            return f"the credential of {credential.subject} does not cover {assets_as_written(self.asset)}"
         if claim == AUTHORED:
             return ""
         if why := review_problem(chain, self.signed, self._requester):
             return _PROBLEMS[why]
-        realm = intent.header.realm if intent is not None else own.realms[0]
-        purpose = intent.body.purpose if intent is not None else next(iter(own.purposes), "")
-        found = [bound_problem(chain, "approve", name, realm, purpose) for name in names_of(self.asset)]
+        realm = intent.header.realm if intent is not None else credential.realms[0]
+        purpose = intent.body.purpose if intent is not None else next(iter(credential.purposes), "")
+        findings = [bound_problem(chain, "approve", name, realm, purpose) for name in names_of(self.asset)]
         return (
-            cause_sentence(found[0].cause.code, found[0].cause.parameters) if found[0] and all(found) else ""
+            cause_sentence(findings[0].cause.code, findings[0].cause.parameters)
+            if findings[0] and all(findings)
+            else ""
         )
 
     def helps(self, chain: Chain, need: TermForm) -> bool:
@@ -218,45 +220,45 @@ class Code:
             need is None or meets(self.core, row["member"], row["classes"], need, by_person=by_person)
         )
 
-    def _earlier(self, need: TermForm | None) -> tuple[CodeStatement | None, CodeChanges | None]:
+    def _last_review(self, need: TermForm | None) -> tuple[CodeStatement | None, CodeChanges | None]:
         """The last review of other code of the asset that counts or has ended, and the changes since."""
         core = self.core
         if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
             return None, None
-        kept = {each.source: each.at for each in core.store.every(KeptSource, self.asset)}
-        found = [each for source in kept for each in statements_about(core, source)]
-        found += statements_for(core, self.asset, EARLIER_MAX)
-        found.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
-        for record in found:
+        kept = {entry.source: entry.at for entry in core.store.every(KeptSource, self.asset)}
+        records = [statement for source in kept for statement in statements_about(core, source)]
+        records += statements_for(core, self.asset, EARLIER_MAX)
+        records.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
+        for record in records:
             sources = record.header.subject
             if self.source in sources or not covers(record.body, self.asset):
                 continue
-            olds = [Code(core, self.asset, each) for each in sources if each in kept]
+            olds = [Code(core, self.asset, source) for source in sources if source in kept]
             chain = _standing(core, record)[1]
             old = olds[0] if olds else Code(core, self.asset, sources[0])
             row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
             if row["state"] in ("counts", "ended") and self._fits(row, need):
-                known = filter(None, (changes_in(core, each.lists, self.lists) for each in olds))
+                known = filter(None, (changes_in(core, code.lists, self.lists) for code in olds))
                 return row, min(known, key=lambda changes: len(changes_said(changes)), default=None)
         return None, None
 
     def shown(self, need: TermForm | None = None) -> AssetCode:
         """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
-        chains = {each.id: _standing(self.core, each)[1] for each in self.held}
+        chains = {record.id: _standing(self.core, record)[1] for record in self.held}
         problems = {
-            each.id: self.problem(chain, each.body.claim)
-            if isinstance(chain := chains[each.id], Chain)
+            record.id: self.problem(chain, record.body.claim)
+            if isinstance(chain := chains[record.id], Chain)
             else ""
-            for each in self.held
+            for record in self.held
         }
-        rows = [statement_row(self.core, each, problems[each.id]) for each in self.held]
-        valid = [each for each in self.signed if not problems[each.record.id]]
-        authorships = tuple(each for each in valid if each.is_authorship)
+        rows = [statement_row(self.core, record, problems[record.id]) for record in self.held]
+        valid = [signed for signed in self.signed if not problems[signed.record.id]]
+        authorships = tuple(signed for signed in valid if signed.is_authorship)
         writer = self.core.holdings.epoch.writer_of(self.asset) or ""
         facts = CountedStatements(
-            writer, authorships, tuple(each for each in valid if not each.is_authorship)
+            writer, authorships, tuple(signed for signed in valid if not signed.is_authorship)
         ).facts()
-        earlier, changes = self._earlier(need) if self.source is not None else (None, None)
+        earlier, changes = self._last_review(need) if self.source is not None else (None, None)
         reviews = sorted(
             (row for row in rows if self._fits(row, need)), key=lambda row: row["state"] != "counts"
         )
@@ -269,10 +271,10 @@ class Code:
             "statements": rows,
             "earlier": earlier,
             "changes": changes,
-            "said": self._said(next(iter(reviews), None), earlier, changes, need),
+            "said": self._review_sentence(next(iter(reviews), None), earlier, changes, need),
         }
 
-    def _said(
+    def _review_sentence(
         self,
         review: CodeStatement | None,
         earlier: CodeStatement | None,
@@ -294,12 +296,12 @@ class Code:
                 and not review["why"]
             ):
                 ending = "does not meet a rule that asks for a person's review"
-            return f"{_review_said(review)} {ending}"
+            return f"{_review_phrase(review)} {ending}"
         if earlier is None:
             return f"this node knows no {'such ' if need and need.parameters else ''}review"
         if changes is None:
-            return f"{_review_said(earlier)} is of other code, and this node cannot compare the files"
-        return f"since {_review_said(earlier)}: {changes_said(changes)}"
+            return f"{_review_phrase(earlier)} is of other code, and this node cannot compare the files"
+        return f"since {_review_phrase(earlier)}: {changes_said(changes)}"
 
 
 def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
@@ -314,32 +316,38 @@ def reviews_lacking(
     """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
     vote = None if judgements else own_vote(core, intent.id)
     judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
-    needs = ((group, need) for group, each in judged for need in each.outcome.needs)
+    needs = ((group, need) for group, judgement in judged for need in judgement.outcome.needs)
     return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
 
 
 def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
     """The assets that a permit has left out for a review, until they have that review or another request."""
-    found: dict[str, TermForm] = {}
+    unreviewed: dict[str, TermForm] = {}
     at = intent.header.at
-    under_way = (each.intent for each in core.requester.under_way() if each.standing in UNDECIDED)
-    waiting = {(one.header.realm, each.asset, each.source) for one in under_way for each in one.body.classes}
+    under_way = (tracked.intent for tracked in core.requester.under_way() if tracked.standing in UNDECIDED)
+    waiting = {
+        (other.header.realm, output.asset, output.source)
+        for other in under_way
+        for output in other.body.classes
+    }
     for group, need in reviews_lacking(core, intent):
         if (intent.header.realm, group.asset, group.source) in waiting:
             continue
         asked = core.store.asking(core.coalition, asset=group.asset, member=intent.member, since=at)
         others = (
-            each for each in core.holdings.get_all(asked, Intent) if each.header.realm == intent.header.realm
+            other
+            for other in core.holdings.get_all(asked, Intent)
+            if other.header.realm == intent.header.realm
         )
-        if any(each.header.at > at or is_open(core, each) for each in others):
+        if any(other.header.at > at or is_open(core, other) for other in others):
             continue
         code = Code(core, group.asset, group.source, intent)
-        reviewers = (each.chain for each in code.signed if not each.is_authorship)
+        reviewers = (signed.chain for signed in code.signed if not signed.is_authorship)
         if not any(
-            code.helps(each, need) for each in reviewers if is_person(each) or "class" in need.parameters
+            code.helps(chain, need) for chain in reviewers if is_person(chain) or "class" in need.parameters
         ):
-            found[group.asset] = need
-    return found
+            unreviewed[group.asset] = need
+    return unreviewed
 
 
 def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
@@ -365,11 +373,12 @@ def needs_told(
         asset: the only output that the needs are about.
     """
     return [
-        _told(core, intent, each, judgements, asset) if each.code == CODE_REVIEW else each for each in needs
+        _detailed_need(core, intent, need, judgements, asset) if need.code == CODE_REVIEW else need
+        for need in needs
     ]
 
 
-def _told(
+def _detailed_need(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     need: TermForm,
@@ -377,23 +386,23 @@ def _told(
     only: str,
 ) -> TermForm:
     lacking = [group for group in intent.body.classes if group.asset == only]
-    lacking = lacking or [group for group, each in reviews_lacking(core, intent, judgements) if each == need]
+    lacking = lacking or [group for group, lack in reviews_lacking(core, intent, judgements) if lack == need]
     sources = {group.asset: group.source for group in lacking or intent.body.classes}
     codes = [Code(core, asset, source, intent) for asset, source in sources.items()][:ASSETS_TOLD_MAX]
-    if all(each.source is None for each in codes):
+    if all(code.source is None for code in codes):
         why = (
             "a dry run does not know the code: `comity code show ASSET`"
             if judgements
             else codes[0].shown()["said"]
         )
         return replace(need, message=f"{need.message} ({why})")
-    shown = [each.shown(need) for each in codes]
-    said = [f"{named_here(core, each['asset'])}: {each['said']}" for each in shown]
-    said += [f"{len(sources) - len(codes)} more assets"] * (len(sources) > len(codes))
-    held = (each for each in core.holdings.every(Credential) if "approve" in each.body.actions)
-    chains = (chain for each in held if isinstance(chain := chain_now(core, each.id), Chain))
-    able = (each for each in chains if is_person(each) or "class" in need.parameters)
-    people = sorted({each.subject for each in able if any(code.helps(each, need) for code in codes)})
+    shown = [code.shown(need) for code in codes]
+    sentences = [f"{named_here(core, row['asset'])}: {row['said']}" for row in shown]
+    sentences += [f"{len(sources) - len(codes)} more assets"] * (len(sources) > len(codes))
+    held = (record for record in core.holdings.every(Credential) if "approve" in record.body.actions)
+    chains = (chain for record in held if isinstance(chain := chain_now(core, record.id), Chain))
+    able = (chain for chain in chains if is_person(chain) or "class" in need.parameters)
+    people = sorted({chain.subject for chain in able if any(code.helps(chain, need) for code in codes)})
     is_named = judgements or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
     parameters: dict[str, ParameterForm] = {
         **need.parameters,
@@ -403,8 +412,10 @@ def _told(
     if intent.body.run.orchestrator == "comity-exec":
         parameters["of"] = "command"
     for kind in _CHANGES:
-        if paths := {path for each in shown if each["changes"] for path in each["changes"][kind]}:
+        if paths := {path for row in shown if row["changes"] for path in row["changes"][kind]}:
             parameters[kind] = ",".join(sorted(paths))
-    told = replace(need, parameters=parameters)
+    detailed = replace(need, parameters=parameters)
     who = f"{first_of(people)} can review" if people else "nobody has a credential to review it yet"
-    return replace(told, message=f"{need.message} ({'. '.join(said)}); {who}: `{deed_for(told, '')}`")
+    return replace(
+        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who}: `{deed_for(detailed, '')}`"
+    )

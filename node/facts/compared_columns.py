@@ -37,8 +37,8 @@ def compared_columns(core: CoalitionCore, intent: bytes) -> ComparedColumns:
     """The classes of each permitted output, in all coalitions of a step. Raises: Refused: `not_found`."""
     linked, classes = together(core, intent), defaultdict[str, list[ComparedClass]](list)
     tables = set[tuple[str, tuple[str, ...]]]()
-    for coalition, own in linked:
-        tracked = tracked_intent(coalition, own)
+    for coalition, intent_id in linked:
+        tracked = tracked_intent(coalition, intent_id)
         # A permit that has lapsed or was withdrawn since the start still says which columns matter.
         if tracked.permit is None:
             continue
@@ -46,7 +46,7 @@ def compared_columns(core: CoalitionCore, intent: bytes) -> ComparedColumns:
         inputs = inputs_permitted(coalition, tracked.intent, outputs)
         tables.update((version.body.asset, version.body.content.columns) for _, version in inputs)
         for output in outputs:
-            for compared in _of_output(coalition, tracked.intent, tracked.permit.body, output):
+            for compared in _compared_classes(coalition, tracked.intent, tracked.permit.body, output):
                 classes[output.group.asset].append(compared)
     is_in_inputs = any(
         _may_have(*table, compared) for table in tables for compared in chain(*classes.values())
@@ -71,7 +71,7 @@ def _may_have(asset: str, columns: Sequence[str], compared: ComparedClass) -> bo
     return any(keys & keys_of(name) for name in columns) if columns else bool(keys)
 
 
-def _of_output(
+def _compared_classes(
     core: CoalitionCore, intent: VerifiedRecord[Intent], permit: Permit, output: PermittedClass
 ) -> Iterator[ComparedClass]:
     governance, asset = governance_in(core), output.group.asset

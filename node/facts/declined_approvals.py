@@ -46,8 +46,8 @@ def declined(
     """
     if not wanted or not is_open(core, intent):
         return []
-    said = (_standing(core, words, intent) for words in words_on(core, intent))
-    rows = [_row(core, records) for records in said if records]
+    declines = (_standing(core, words, intent) for words in words_on(core, intent))
+    rows = [_row(core, records) for records in declines if records]
     entitled = [row for row in rows if wanted & classes_held(core, row["classes"])]
     return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
 
@@ -60,7 +60,7 @@ def _standing(
     Empty if the person's approval would not count. Records dated more than `AHEAD_S` ahead are skipped, because they
     would hide what the person says later.
     """
-    found: list[VerifiedRecord[Observation]] = []
+    declines: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + AHEAD_S
     for word in words:
         if word.header.at > latest:
@@ -69,8 +69,8 @@ def _standing(
         if word.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
             break
         if word.body.claim == DECLINED and not why_not:
-            found.append(word)
-    return found
+            declines.append(word)
+    return declines
 
 
 def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
@@ -78,7 +78,7 @@ def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> Dec
     record = records[0]
     return {
         "record": record.id.hex(),
-        "records": sorted(each.id.hex() for each in records),
+        "records": sorted(decline.id.hex() for decline in records),
         **author_of(core, record),
         "reason": str(record.body.parameters.get("reason", "")),
     }
@@ -104,7 +104,7 @@ def partner_told(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOf
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))
     causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
-    needs = needs_told(core, intent, (TermForm(**each) for each in known["needs"]))
+    needs = needs_told(core, intent, (TermForm(**need) for need in known["needs"]))
     return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
 
 

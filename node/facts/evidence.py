@@ -49,7 +49,7 @@ def measurement_in(core: CoalitionCore, context: ContextForm, sources: Iterable[
 
 
 def sources_named(classes: Iterable[ItemClass]) -> set[bytes]:
-    return {each.source for each in classes if each.source is not None}
+    return {group.source for group in classes if group.source is not None}
 
 
 def is_of_another(core: CoalitionCore, tracked: TrackedIntent, context: ContextForm) -> bool:

@@ -64,8 +64,8 @@ def newest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Deci
 
 def _about(core: CoalitionCore, intent: bytes, form: type[B], member: str) -> list[VerifiedRecord[B]]:
     """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
-    found = core.store.about(intent, KIND_OF[form], member=member)
-    return core.holdings.get_all((each.id for each in found), form)
+    records = core.store.about(intent, KIND_OF[form], member=member)
+    return core.holdings.get_all((record.id for record in records), form)
 
 
 def own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
@@ -76,12 +76,12 @@ def own_vote(core: CoalitionCore, intent: bytes) -> VerifiedRecord[Vote] | None:
 
 def mode_of(vote: VerifiedRecord[Vote]) -> str:
     """The lowest mode in a vote."""
-    return str(min((each.outcome.mode for each in vote.body.judgements), key=lambda mode: mode.rank))
+    return str(min((judged.outcome.mode for judged in vote.body.judgements), key=lambda mode: mode.rank))
 
 
 def departed_owners(core: CoalitionCore, vote: VerifiedRecord[Vote]) -> list[str]:
     """The organizations that must consent by a vote, and have left the coalition."""
-    owners = {owner for each in vote.body.judgements for owner in each.live}
+    owners = {owner for judgement in vote.body.judgements for owner in judgement.live}
     return sorted(owners - core.holdings.epoch.members.keys())
 
 
@@ -91,20 +91,20 @@ def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentV
     for held in core.holdings.about(record.id):
         if is_a(held, Vote) and held.body.t >= _t_of(newest.get(held.member)):
             newest[held.member] = held
-    own = newest.get(core.identity.member)
-    outcomes = [each.outcome for each in own.body.judgements] if own is not None else []
+    vote = newest.get(core.identity.member)
+    outcomes = [judgement.outcome for judgement in vote.body.judgements] if vote is not None else []
     decision = newest_decision(core, record)
-    gone = departed_owners(core, own) if own is not None and decision is None else []
+    gone = departed_owners(core, vote) if vote is not None and decision is None else []
     causes = union(
-        *(each.causes for each in outcomes),
+        *(outcome.causes for outcome in outcomes),
         tuple(Cause(code="owner_departed", parameters={"member": member}) for member in gone),
     )
     needs = union(
-        *(each.needs for each in outcomes),
+        *(outcome.needs for outcome in outcomes),
         tuple(Need(code="membership", parameters={"member": member}) for member in gone),
     )
     kind = decision.header.kind if decision is not None else ""
-    epoch = own.body.epoch if own is not None else b""
+    epoch = vote.body.epoch if vote is not None else b""
     return {
         "votes": {member: mode_of(newest[member]) for member in sorted(newest)},
         "causes": with_modes(core, causes_shown(core, causes, "refuse" if kind == "refusal" else "", epoch)),
@@ -128,17 +128,17 @@ def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -
 
 
 def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
-    made = core.holdings.get(record_id, Actuation)
-    if made is None:
+    version = core.holdings.get(record_id, Actuation)
+    if version is None:
         return {"held": False}
-    state = made.header.governance
+    state = version.header.governance
     return {
         "held": True,
-        "asset": made.body.asset,
-        "partition": made.body.partition,
-        "generation": made.body.generation,
-        "member": made.member,
-        "made_at": made.header.at,
+        "asset": version.body.asset,
+        "partition": version.body.partition,
+        "generation": version.body.generation,
+        "member": version.member,
+        "made_at": version.header.at,
         "owners": list(state.owners) if state is not None else [],
         "data_classes": list(state.data_classes) if state is not None else [],
         "tier": state.tier if state is not None else 0,
@@ -148,7 +148,7 @@ def _input_shown(core: CoalitionCore, record_id: bytes) -> IntentInput:
 def governance_at(core: CoalitionCore, t: int) -> Governance | None:
     """The governance that was in force at a time."""
     epochs = list(core.holdings.epochs.values())
-    epoch = next((each for each in reversed(epochs) if each.body.started <= t), epochs[0])
+    epoch = next((epoch for epoch in reversed(epochs) if epoch.body.started <= t), epochs[0])
     return _governance_in(core, epoch)
 
 
@@ -176,17 +176,19 @@ def data_classes_of(
     """For each output asset, the data classes that the policies of a time give it, or else those of its inputs."""
     if governance is None:
         return {}
-    found: dict[str, list[str]] = {}
+    by_asset: dict[str, list[str]] = {}
     for group in intent.classes:
         rules = [bundle.rule_for(group.asset) for bundle in governance.bundles]
         classed = {rule.data_class for rule in rules if rule is not None}
-        found[group.asset] = sorted(classed or _classes_of_inputs(core, group))
-    return found
+        by_asset[group.asset] = sorted(classed or _classes_of_inputs(core, group))
+    return by_asset
 
 
 def _classes_of_inputs(core: CoalitionCore, group: ItemClass) -> set[str]:
     wanted = group.all_inputs()
-    states = (made.header.governance for i in wanted if (made := core.holdings.get(i, Actuation)) is not None)
+    states = (
+        version.header.governance for i in wanted if (version := core.holdings.get(i, Actuation)) is not None
+    )
     return {name for state in states if state is not None for name in state.data_classes}
 
 
@@ -207,7 +209,7 @@ def replaced_by(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
     standing = standing_of(core, intent)
     if standing not in (WITHDRAWN, "permitted"):
         return ""
-    found = [
+    successors = [
         other
         for other in _of_same_run(core, intent)
         if standing_of(core, other) != WITHDRAWN
@@ -217,7 +219,7 @@ def replaced_by(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:
             intent, other, by_generation=standing != WITHDRAWN or other.header.at < intent.header.at
         )
     ]
-    return max(found, key=lambda other: (other.header.at, other.id)).id.hex() if found else ""
+    return max(successors, key=lambda other: (other.header.at, other.id)).id.hex() if successors else ""
 
 
 def _of_same_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
@@ -225,8 +227,8 @@ def _of_same_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[Ve
     if not run:
         return []
     if row is not None:
-        ids = {each.intent for each in core.store.intents(run=row.run, step=row.step)}
-        ids |= {each.intent for each in core.store.of_run(row.run) if each.intent}
+        ids = {entry.intent for entry in core.store.intents(run=row.run, step=row.step)}
+        ids |= {entry.intent for entry in core.store.of_run(row.run) if entry.intent}
     else:
         ids = set(core.store.asking(core.coalition, run=run, member=intent.member, since=intent.header.at))
     return core.holdings.get_all(ids - {intent.id}, Intent)
@@ -239,9 +241,9 @@ def is_outdated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
             return False
         permits = core.store.about(intent.id, "permit", member=intent.member)
         if any(
-            isinstance(each.body, Start | Actuation)
+            isinstance(record.body, Start | Actuation)
             for permit in permits
-            for each in core.holdings.under(permit.id)
+            for record in core.holdings.under(permit.id)
         ):
             return False
     return has_newer_inputs(core, intent)

@@ -26,7 +26,7 @@ def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int
         taken[member] += 1
         turns.append((taken[member], candidate))
     turns.sort(key=itemgetter(0))
-    return [each for _, each in turns[:most]]
+    return [candidate for _, candidate in turns[:most]]
 
 
 def newest_of_each(records: Iterable[Dated], most: int) -> list[Dated]:

@@ -33,7 +33,7 @@ def require_lists_of_version(core: CoalitionCore, records: Iterable[AnyRecord], 
 
 def applied_to(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
-    states = (state for made in versions if (state := made.header.governance) is not None)
+    states = (state for version in versions if (state := version.header.governance) is not None)
     return [
         restriction
         for state in states
@@ -66,9 +66,9 @@ def newest_list(
     """The records of the newest version of a list, each with its coalition."""
     heads = newest_heads(core.coalitions, asset_id(core, name), "", realm)
     return [
-        (holder, made)
+        (holder, version)
         for holder, head in heads.items()
-        for made in holder.holdings.get_all([head], Actuation)
+        for version in holder.holdings.get_all([head], Actuation)
     ]
 
 
@@ -90,7 +90,7 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
     old = [
         named_here(core, name)
         for name, records in newest.items()
-        if records and not any(restore.predates(made.record) for _, made in records)
+        if records and not any(restore.predates(version.record) for _, version in records)
     ]
     if old:
         names = first_of(old)

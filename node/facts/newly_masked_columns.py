@@ -22,18 +22,18 @@ _OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
 
 
 def columns_replaced(
-    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation]
+    holdings: Holdings, governance: Governance, version: VerifiedRecord[Actuation]
 ) -> tuple[str, ...]:
     """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
-    policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(made.body.asset))
+    policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(version.body.asset))
     if not any(_OF_LINE.search(sentence) for policy in policies for sentence in policy.sentences.values()):
         return ()
-    permit, intent = holdings.get(made.body.permit, Permit), holdings.get(made.body.intent, Intent)
+    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
     # No step reads a version whose lineage is incomplete.
     if permit is None or intent is None:
         return ()
     if permit.body.epoch not in holdings.epochs:
         return ()
-    lacking = stricter_since(holdings, governance, made, intent, permit).obligations
+    lacking = stricter_since(holdings, governance, version, intent, permit).obligations
     names = {term.parameters.get("column") for term in lacking if term.code in REPLACEMENTS}
-    return tuple(name for name in made.body.content.columns if column_as_written(name).casefold() in names)
+    return tuple(name for name in version.body.content.columns if column_as_written(name).casefold() in names)

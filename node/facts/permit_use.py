@@ -71,7 +71,7 @@ def is_spoken_against(
     if isinstance(before, Fault) or isinstance(now, Fault):
         return True
     permitted = [claim.index for claim in permit.body.claims]
-    return any(_permitted(before.classes[i]) != _permitted(now.classes[i]) for i in permitted)
+    return any(_permit_terms(before.classes[i]) != _permit_terms(now.classes[i]) for i in permitted)
 
 
 def unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> VerifiedRecord[Permit] | None:
@@ -96,11 +96,11 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
                 "column_not_permitted", f"{name} is withheld by a wildcard of the policy", hint=hint
             )
     if lacks_signature(made, permitted.claim):
-        said = (
+        message = (
             f"the context that was attested for tier {permitted.claim.state.tier} has not signed {made.asset}"
         )
         raise Refused(
-            "output_unsigned", said, hint="run the step again: the process that attests has to write"
+            "output_unsigned", message, hint="run the step again: the process that attests has to write"
         )
 
 
@@ -143,7 +143,7 @@ def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -
     }
 
 
-def _permitted(judgement: ClassJudgement) -> tuple[object, ...]:
+def _permit_terms(judgement: ClassJudgement) -> tuple[object, ...]:
     outcome = judgement.outcome
     return outcome.mode, outcome.extent, outcome.obligations, judgement.live
 
@@ -153,15 +153,15 @@ def _effects(case: Case) -> tuple[tuple[object, ...], frozenset[bytes]]:
 
     The effects do not depend on who says it. Statements are observations and verifications.
     """
-    found = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
+    adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
     against = {
         (subject, finding.mode, finding.cause.code)
-        for subject, findings in found.against.items()
+        for subject, findings in adverse.against.items()
         for finding in findings
     }
     # Two records of which only one may stand strike each other. Only the one that was relied on matters.
     rivals = {record.id for record in case.candidates} - case.relied.keys()
     words = {i for i, r in case.relied.items() if isinstance(r.body, Observation | Verification)}
-    struck = found.struck.keys() - rivals
-    effects = (against, struck - words, frozenset(found.added), found.overflows, found.marked)
+    struck = adverse.struck.keys() - rivals
+    effects = (against, struck - words, frozenset(adverse.added), adverse.overflows, adverse.marked)
     return effects, frozenset(struck & words)

@@ -26,7 +26,7 @@ PARTNER_SLOTS_MAX: Final = 2_000
 
 def all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
-    rows = (row for each in core.coalitions.present() for row in partner_assets(each))
+    rows = (row for coalition in core.coalitions.present() for row in partner_assets(coalition))
     newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
     return [newest[slot] for slot in sorted(newest)]
 
@@ -40,18 +40,18 @@ def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     rows: list[PartnerAsset] = []
     for head in _partner_heads(core)[0]:
         stands = at_hand(core, newest) if (newest := standing(core.holdings, head)) is not None else None
-        made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
-        if made is None or made.header.governance is None:
+        version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+        if version is None or version.header.governance is None:
             continue
-        codes = {finding.cause.code for finding in findings_against(core, made)}
-        if codes <= {OUT_OF_DATE} and not any(certificate_problems([(core, made)])):
-            rows.append(replace(_partner_asset(made, made.header.governance), out_of_date=bool(codes)))
+        codes = {finding.cause.code for finding in findings_against(core, version)}
+        if codes <= {OUT_OF_DATE} and not any(certificate_problems([(core, version)])):
+            rows.append(replace(_partner_asset(version, version.header.governance), out_of_date=bool(codes)))
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 
 def slots_left_out(core: CoalitionCore) -> int:
     """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
-    return sum(_partner_heads(each)[1] for each in core.coalitions.present())
+    return sum(_partner_heads(coalition)[1] for coalition in core.coalitions.present())
 
 
 def _partner_heads(core: CoalitionCore) -> tuple[list[Head], int]:
@@ -70,16 +70,16 @@ def _partner_heads(core: CoalitionCore) -> tuple[list[Head], int]:
     return chosen, known - len(chosen)
 
 
-def _partner_asset(made: VerifiedRecord[Actuation], state: GovernanceState) -> PartnerAsset:
-    body = made.body
+def _partner_asset(version: VerifiedRecord[Actuation], state: GovernanceState) -> PartnerAsset:
+    body = version.body
     return PartnerAsset(
         asset=body.asset,
         partition=body.partition,
-        actuation=made.id.hex(),
+        actuation=version.id.hex(),
         digest=body.content.digest.hex(),
         media_type=body.content.media_type,
         generation=body.generation,
-        made_at=made.header.at,
+        made_at=version.header.at,
         rows=body.content.rows,
         columns=list(body.content.columns),
         governance=governance_form(state),

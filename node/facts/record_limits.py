@@ -11,7 +11,7 @@ from comity.protocol.deciding.editions import BOUNDS, Edition, Excess, excess
 from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
 from comity.protocol.writing.encoding import encode
 
-_SAID: Final = {
+_EXCESS_SENTENCES: Final = {
     "classes": "it makes {count} assets at once, and the coalition's rules allow {most}",
     "column_chars": "the name of a column has {count:,} characters, and the coalition's rules allow {most:,}",
     "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
@@ -33,10 +33,10 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
     Raises:
         Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
     """
-    found = excess(intent, edition)
-    if found is not None:
+    too_much = excess(intent, edition)
+    if too_much is not None:
         raise Refused(
-            "intent_unwritable", f"the step is too large: {in_words(found)}", 422, _hint(intent, edition)
+            "intent_unwritable", f"the step is too large: {in_words(too_much)}", 422, _hint(intent, edition)
         )
     longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
     read = 34 * len(intent.inputs())
@@ -45,13 +45,13 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
         (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
     ):
         if size > most - _ROOM:
-            said = f"the step is too large: {what} take {size:,} bytes in a record, and {most - _ROOM:,} fit"
-            raise Refused("intent_unwritable", said, 422, _hint(intent, edition))
+            text = f"the step is too large: {what} take {size:,} bytes in a record, and {most - _ROOM:,} fit"
+            raise Refused("intent_unwritable", text, 422, _hint(intent, edition))
 
 
 def in_words(excess: Excess) -> str:
     """The parts of an intent or a policy that can be too many or too long."""
-    return _SAID[excess.what].format(count=excess.count, most=excess.most)
+    return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
 
 
 def _hint(intent: Intent, edition: Edition) -> str:

@@ -37,14 +37,14 @@ def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
     Raises:
         Refused: `not_found`: several records match.
     """
-    if not _is_beginning(name):
+    if not _is_id_prefix(name):
         return None
-    found = ids_from(core, name)
-    if len(found) > 1:
-        kinds = ", ".join(sorted({each["kind"].replace("_", " ") for each in found}))
+    matches = ids_from(core, name)
+    if len(matches) > 1:
+        kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
         what = f"several ids begin with {name}. They are of these kinds: {kinds}"
         raise Refused("not_found", what, 404, "give more digits")
-    return found[0] if found else None
+    return matches[0] if matches else None
 
 
 def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
@@ -84,8 +84,8 @@ def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> b
         # Another member may hold a record that this node lacks.
         if is_whole_id(name):
             return bytes.fromhex(name)
-        if (found := named_by_id(core, name)) is not None:
-            return bytes.fromhex(found["id"])
+        if (record := named_by_id(core, name)) is not None:
+            return bytes.fromhex(record["id"])
     asset = asset_id(core, name)
     chosen = [slot for slot in slots if partition in (None, slot.partition)]
     if len(chosen) == 1:
@@ -111,18 +111,18 @@ def partitions_listed(heads: Sequence[Head]) -> str:
     )
 
 
-def _is_beginning(text: str) -> bool:
+def _is_id_prefix(text: str) -> bool:
     return ID_DIGITS_MIN <= len(text) <= 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
 def _hint(core: CoalitionCore, name: str, asset: str) -> str:
     domain, _, path = asset.partition("/")
-    made = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
-    paths = {head.asset.partition("/")[2] for head in made}
+    heads = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
+    paths = {head.asset.partition("/")[2] for head in heads}
     if near := difflib.get_close_matches(path, sorted(paths), n=1, cutoff=NEAR_FROM):
         return f"did you mean {domain}/{near[0]}?"
     if core.holdings.epoch.writer_of(name) is None:
-        tried = "this node holds no record whose id begins so. " if _is_beginning(name) else ""
+        tried = "this node holds no record whose id begins so. " if _is_id_prefix(name) else ""
         return (
             f"{tried}The asset was never made under a decision, or it is a partner's. Name a partner's asset with its"
             " member, such as clinic-north.example/released"

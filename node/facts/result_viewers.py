@@ -15,7 +15,7 @@ from comity.protocol.writing.verified import VerifiedRecord
 
 
 def classes_to_look(
-    core: CoalitionCore, made: VersionRecord, credential: VerifiedRecord[Credential]
+    core: CoalitionCore, version: VersionRecord, credential: VerifiedRecord[Credential]
 ) -> list[str]:
     """The classes in which the holder of a credential may approve a result now. Without one, it sees no rows."""
     now = core.clock.now()
@@ -24,9 +24,9 @@ def classes_to_look(
     ):
         return []
     lacks = (
-        each
-        for to in recipients_waited_for(core.holdings, made)
-        for each in lacking_for(core, made, to).values()
+        needs
+        for to in recipients_waited_for(core.holdings, version)
+        for needs in lacking_for(core, version, to).values()
     )
-    held = classes_for_version(core.holdings, governance_in(core), credential.id, made, now)
-    return sorted({name for each in lacks for name in each.each_version if name in held})
+    held = classes_for_version(core.holdings, governance_in(core), credential.id, version, now)
+    return sorted({name for needs in lacks for name in needs.each_version if name in held})

@@ -47,27 +47,29 @@ VersionRecord: TypeAlias = VerifiedRecord[Actuation]
 def own_slots(core: CoalitionCore) -> Iterator[Head]:
     """The partitions of own assets for which a policy or an offer has ever asked for the approval of each version."""
     own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.every(Policy)
-    classes = {r.data_class for each in policies for r in each.body.releases if r.each_version}
+    classes = {r.data_class for policy in policies for r in policy.body.releases if r.each_version}
     offers = (offer for offer in core.holdings.every(Offer) if offer.member == core.identity.member)
     has_answers = any(approvals_under(core.holdings, offer) for offer in offers)
     for domain in own.namespaces if own is not None and (classes or has_answers) else ():
         for heads in heads_by_asset(core.store, filed_as(domain, usual_realm(core)), core.coalition):
-            made = core.holdings.get(heads[-1].actuation, Actuation)
-            if made is None or made.header.governance is None:
+            version = core.holdings.get(heads[-1].actuation, Actuation)
+            if version is None or version.header.governance is None:
                 continue
-            if approvals_under(core.holdings, offer_behind(core.holdings, made)):
+            if approvals_under(core.holdings, offer_behind(core.holdings, version)):
                 yield from heads
                 continue
-            had = made.header.governance.data_classes
-            has = (rule.data_class for each in core.policies if (rule := each.rule_for(made.body.asset)))
+            had = version.header.governance.data_classes
+            has = (
+                rule.data_class for bundle in core.policies if (rule := bundle.rule_for(version.body.asset))
+            )
             yield from (
-                heads if any(class_within(name, each) for name in (*had, *has) for each in classes) else ()
+                heads if any(class_within(name, outer) for name in (*had, *has) for outer in classes) else ()
             )
 
 
-def is_result(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
+def is_result(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
     """Whether a version waits for a recipient, has waited, or would have to, in any of its coalitions."""
-    for holder, twin in with_twins(core, made):
+    for holder, twin in with_twins(core, version):
         if not has_results(holder.holdings):
             continue
         waited = recipients_waited_for(holder.holdings, twin)
@@ -80,10 +82,10 @@ def is_result(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
 
 
 def sharing(
-    core: CoalitionCore, made: VersionRecord, member: str
+    core: CoalitionCore, version: VersionRecord, member: str
 ) -> list[tuple[CoalitionCore, VersionRecord]]:
     """The records of a version in the coalitions in which it could be given to a member, or to everybody."""
-    records, present = with_twins(core, made), core.coalitions.present()
+    records, present = with_twins(core, version), core.coalitions.present()
     if member != EVERYBODY:
         shared = ((holder, twin) for holder, twin in records if member in holder.holdings.epoch.members)
         return [(holder, twin) for holder, twin in shared if holder in present][:1]
@@ -99,54 +101,52 @@ def versions_in(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
     return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
 
 
-def _versions_beside(core: CoalitionCore, made: VersionRecord) -> Iterator[VersionRecord]:
+def _slot_versions(core: CoalitionCore, version: VersionRecord) -> Iterator[VersionRecord]:
     """The versions of the slot of one, the newest first."""
-    body = made.body
+    body = version.body
     heads = core.store.heads(
-        filed_as(body.asset, made.header.realm), body.partition, coalition=core.coalition
+        filed_as(body.asset, version.header.realm), body.partition, coalition=core.coalition
     )
     return versions_in(
-        core, heads[0] if heads else Head(core.coalition, body.asset, body.partition, 0, made.id)
+        core, heads[0] if heads else Head(core.coalition, body.asset, body.partition, 0, version.id)
     )
 
 
-def last_copied(core: CoalitionCore, made: VersionRecord, to: str) -> VersionRecord | None:
+def last_copied(core: CoalitionCore, version: VersionRecord, to: str) -> VersionRecord | None:
     """The newest version in the slot of one that was copied, and that was not rolled back."""
-    copied = (version for version in _versions_beside(core, made) if is_copied(core, version, to))
-    return next(
-        (version for version in copied if "rolled_back" not in taken_back(core.holdings, version)), None
-    )
+    copied = (other for other in _slot_versions(core, version) if is_copied(core, other, to))
+    return next((other for other in copied if "rolled_back" not in taken_back(core.holdings, other)), None)
 
 
 def is_copied(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
     return any(released(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
 
 
-def why_replaced(core: CoalitionCore, made: VersionRecord, to: str) -> str:
+def why_replaced(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     """How newer versions have ended a result; empty if they have not."""
-    last = last_copied(core, made, to)
-    if last is not None and last.body.generation > made.body.generation:
+    last = last_copied(core, version, to)
+    if last is not None and last.body.generation > version.body.generation:
         return "a newer version was copied"
-    newest = {version.id for version in islice(_versions_beside(core, made), WAITING_MAX)}
-    if made.id in newest or is_copied(core, made, to):
+    newest = {other.id for other in islice(_slot_versions(core, version), WAITING_MAX)}
+    if version.id in newest or is_copied(core, version, to):
         return ""
     return f"it is not among the {WAITING_MAX} newest versions"
 
 
-def approvals_of(core: CoalitionCore, made: VersionRecord, to: str) -> list[VerifiedRecord[Observation]]:
+def approvals_of(core: CoalitionCore, version: VersionRecord, to: str) -> list[VerifiedRecord[Observation]]:
     """The approvals of a version itself that count for its copy."""
     approvals = {
         answer.id: answer
-        for member, lacks in lacking_for(core, made, to).items()
-        for answer, classes in answers(core.holdings, governance_in(core), made, member, core.clock.now())
+        for member, lacks in lacking_for(core, version, to).items()
+        for answer, classes in answers(core.holdings, governance_in(core), version, member, core.clock.now())
         if answer.body.claim != COPY_DECLINED and set(classes) & set(lacks.each_version)
     }
     return list(approvals.values())
 
 
-def why_outdated(core: CoalitionCore, made: VersionRecord, to: str) -> str:
+def why_outdated(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     """The change since its permit that outdates a result, in any of its coalitions; empty if there is none."""
-    records, lists_seen = with_twins(core, made), set[str]()
+    records, lists_seen = with_twins(core, version), set[str]()
     of_extract = {name for record in records for name in _lists_of_extract(*record)}
     for holder, twin in records:
         if reason := _changed(holder, twin) or _list_changed(holder, twin, lists_seen, of_extract):
@@ -155,8 +155,8 @@ def why_outdated(core: CoalitionCore, made: VersionRecord, to: str) -> str:
             return "no release gives it to everybody who would get it"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
     for name in sorted({name for _, twin in records for name in _lists(twin) | of_extract} - lists_seen):
-        permit = core.holdings.get(made.body.permit, Permit)
-        newest = _newest(core, asset_id(core, name), made.header.realm)
+        permit = core.holdings.get(version.body.permit, Permit)
+        newest = _newest(core, asset_id(core, name), version.header.realm)
         if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
             return f"the list {name} has changed since it was permitted"
         if any(was_in_audit_mode(*record) for record in newest):
@@ -164,14 +164,14 @@ def why_outdated(core: CoalitionCore, made: VersionRecord, to: str) -> str:
     return ""
 
 
-def lacking_for(core: CoalitionCore, made: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
+def lacking_for(core: CoalitionCore, version: VersionRecord, to: str) -> dict[str, ReleaseNeeds]:
     """By member: what a copy for a recipient lacks in one coalition."""
-    others = [each for each in core.holdings.epoch.members if each != core.identity.member]
+    others = [member for member in core.holdings.epoch.members if member != core.identity.member]
     if to == EVERYBODY and not others:
-        partners = (each for each, _ in core.coalitions.twins(core, made))
-        others = [m for each in partners for m in each.holdings.epoch.members if m != core.identity.member]
+        partners = (holder for holder, _ in core.coalitions.twins(core, version))
+        others = [m for peer in partners for m in peer.holdings.epoch.members if m != core.identity.member]
     return {
-        member: lacking(core.holdings, governance_in(core), made, member, core.clock.now())
+        member: lacking(core.holdings, governance_in(core), version, member, core.clock.now())
         for member in (others if to == EVERYBODY and others else [to])
     }
 
@@ -179,25 +179,25 @@ def lacking_for(core: CoalitionCore, made: VersionRecord, to: str) -> dict[str, 
 def merged(lacks: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     """All reasons against several copies."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, lacks), strict=True)
-    return ReleaseNeeds(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
+    return ReleaseNeeds(*(tuple(dict.fromkeys(name for some in field for name in some)) for field in lists))
 
 
-def _changed(core: CoalitionCore, made: VersionRecord) -> str:
+def _changed(core: CoalitionCore, version: VersionRecord) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
-    holdings, state = core.holdings, made.header.governance
-    permit = holdings.get(made.body.permit, Permit)
+    holdings, state = core.holdings, version.header.governance
+    permit = holdings.get(version.body.permit, Permit)
     ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
     if permit is None or ask is None or state is None:
         return "this node does not hold its permit"
-    if is_wrong(holdings, made.id, core.clock.now()):
+    if is_wrong(holdings, version.id, core.clock.now()):
         return "it was found wrong, or data that it was made from"
-    if any(not restore.predates(made.record) for restore in core.restored.read()[-1:]):
+    if any(not restore.predates(version.record) for restore in core.restored.read()[-1:]):
         return "this node was restored from a backup since, and may have forgotten a decline or a newer copy"
     then, now = holdings.epochs[permit.body.epoch].body, holdings.epoch.body
     if (set(then.policies), then.taxonomy) != (set(now.policies), now.taxonomy):
         return f"the rules of {core.name} have changed since it was permitted"
-    read = (each.header.governance for each in holdings.get_all(made.body.inputs, Actuation))
-    asked = {owner for each in read if each is not None for owner in each.owners}
+    read = (source.header.governance for source in holdings.get_all(version.body.inputs, Actuation))
+    asked = {owner for above in read if above is not None for owner in above.owners}
     for rules in holdings.every(OwnerPolicy):
         is_new = rules.member in asked or rules.header.at > permit.body.t
         is_in_force = rules.member in state.owners and not holdings.state.successors(rules)
@@ -207,14 +207,14 @@ def _changed(core: CoalitionCore, made: VersionRecord) -> str:
 
 
 def _list_changed(
-    core: CoalitionCore, made: VersionRecord, input_lists: set[str], of_extract: set[str]
+    core: CoalitionCore, version: VersionRecord, input_lists: set[str], of_extract: set[str]
 ) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
 
     Args:
         input_lists: gets the lists that the records name as inputs.
     """
-    todo, seen = [(made, _lists(made) | of_extract)], set[bytes]()
+    todo, seen = [(version, _lists(version) | of_extract)], set[bytes]()
     while todo:
         reader, names = todo.pop()
         inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
@@ -223,7 +223,7 @@ def _list_changed(
                 names = names - applied
                 input_lists |= applied
                 name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
-                if any(_differ(read, each) for _, each in _newest(core, read.body.asset, made.header.realm)):
+                if any(_differ(read, new) for _, new in _newest(core, read.body.asset, version.header.realm)):
                     return f"the list {name} has changed since {table} was permitted"
                 if was_in_audit_mode(core, read):
                     return f"the list {name} may have changed in audit mode since {table} was permitted"
@@ -232,14 +232,14 @@ def _list_changed(
     return ""
 
 
-def _lists(made: VersionRecord) -> set[str]:
-    restrictions = made.header.governance.restrictions if made.header.governance is not None else ()
-    return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
+def _lists(version: VersionRecord) -> set[str]:
+    restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
+    return {str(term.parameters.get("list")) for term in restrictions if term.code in LISTS}
 
 
-def _lists_of_extract(core: CoalitionCore, made: VersionRecord) -> set[str]:
+def _lists_of_extract(core: CoalitionCore, version: VersionRecord) -> set[str]:
     """The lists that have filtered the rows behind an answer. Its extract is another output of its permit."""
-    permit = core.holdings.get(made.body.permit, Permit) if is_answer(made.body.asset) else None
+    permit = core.holdings.get(version.body.permit, Permit) if is_answer(version.body.asset) else None
     terms = (
         term for claim in (permit.body.claims if permit is not None else ()) for term in claim.obligations
     )
@@ -248,15 +248,21 @@ def _lists_of_extract(core: CoalitionCore, made: VersionRecord) -> set[str]:
 
 def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, VersionRecord]]:
     heads = (
-        (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
+        (holder, head)
+        for holder in core.coalitions.present()
+        for head in standing_heads(holder, asset, "", realm)
     )
-    found = [(each, made) for each, head in heads if (made := each.holdings.get(head.actuation, Actuation))]
-    return sorted(found, key=lambda pair: pair[1].body.generation)[-1:]
+    versions = [
+        (holder, version)
+        for holder, head in heads
+        if (version := holder.holdings.get(head.actuation, Actuation))
+    ]
+    return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]
 
 
-def _differ(one: VersionRecord, other: VersionRecord) -> bool:
-    if other.body.content.salted and other.body.subjects is not None:
+def _differ(old: VersionRecord, new: VersionRecord) -> bool:
+    if new.body.content.salted and new.body.subjects is not None:
         # Salted digests always differ. All versions of a list have their index under one key.
-        return one.body.subjects != other.body.subjects
-    is_unbound = one.body.content.bound_by == "nothing" and one.body.generation != other.body.generation
-    return is_unbound or one.body.content.digest != other.body.content.digest
+        return old.body.subjects != new.body.subjects
+    is_unbound = old.body.content.bound_by == "nothing" and old.body.generation != new.body.generation
+    return is_unbound or old.body.content.digest != new.body.content.digest

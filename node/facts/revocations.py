@@ -35,7 +35,7 @@ def state_of(core: CoalitionCore, target: AnyRecord) -> str:
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.
     """
-    kinds = {record.header.kind for record in _against(core, target)}
+    kinds = {record.header.kind for record in _revocations_of(core, target)}
     if not kinds and is_a(target, Credential):
         return core.restored.state_of(target)
     return "revoked" if "revocation" in kinds else "suspended" if kinds else ""
@@ -57,18 +57,24 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
     rows: list[AuthorityMark] = []
     for target in (under[i] for i in sorted(under)):
         rows.extend(
-            _mark(said, target.id.hex(), target.header.kind)
-            for said in holdings.adverse_about({target.id})
-            if takes_back(said, target, under, None)
+            _mark(revocation, target.id.hex(), target.header.kind)
+            for revocation in holdings.adverse_about({target.id})
+            if takes_back(revocation, target, under, None)
         )
-    made = next((each for each in signed if is_a(each, Actuation)), None)
-    is_spoken_of = made is not None and bool(holdings.adverse_about({made.id}))
-    found = weighed(holdings, made, core.clock.now()) if made is not None and is_spoken_of else None
-    for i in found.ids if found is not None and made is not None and made.id in found.marked else ():
+    version = next((record for record in signed if is_a(record, Actuation)), None)
+    is_spoken_of = version is not None and bool(holdings.adverse_about({version.id}))
+    adverse = weighed(holdings, version, core.clock.now()) if version is not None and is_spoken_of else None
+    for i in (
+        adverse.ids if adverse is not None and version is not None and version.id in adverse.marked else ()
+    ):
         spoken = holdings.get(i, Observation)
-        if spoken is not None and made is not None and is_mark(spoken, made):
+        if spoken is not None and version is not None and is_mark(spoken, version):
             rows.append(_mark(spoken, str(spoken.body.parameters.get("input", "")), "actuation"))
-    if found is None or made is None or not (found.against.get(made.id) or made.id in found.struck):
+    if (
+        adverse is None
+        or version is None
+        or not (adverse.against.get(version.id) or version.id in adverse.struck)
+    ):
         for row in rows:
             row["message"] += "; the version stays valid"
     return rows[:MARKS_MAX]
@@ -84,11 +90,11 @@ def _mark(record: AnyRecord, of: str, of_kind: str) -> AuthorityMark:
         "of_kind": of_kind,
         "at": record.header.at,
         "compromised_since": since,
-        "message": _said_of_mark(record, of, of_kind, since),
+        "message": _mark_sentence(record, of, of_kind, since),
     }
 
 
-def _said_of_mark(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
+def _mark_sentence(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
     by, at = short(record.id), date_of(record.header.at)
     if record.header.kind == "observation":
         which = f"its input {of}" if of else "an input"
@@ -99,11 +105,11 @@ def _said_of_mark(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
     return f"{what} was withdrawn {at} by the {record.header.kind} {by}{stolen}"
 
 
-def _against(core: CoalitionCore, target: AnyRecord) -> list[AnyRecord]:
+def _revocations_of(core: CoalitionCore, target: AnyRecord) -> list[AnyRecord]:
     links = credentials_above([target], core.holdings.get)
     now = core.clock.now()
-    said = core.holdings.adverse_about({target.id})
-    return [record for record in said if takes_back(record, target, links, now)]
+    adverse = core.holdings.adverse_about({target.id})
+    return [record for record in adverse if takes_back(record, target, links, now)]
 
 
 def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
@@ -114,7 +120,7 @@ def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
     reach = reach_of(core.holdings, record.id, core.clock.now())
     targets = [(subject, core.holdings.get(subject)) for subject in record.header.subject]
     # A member that never held a voucher does not acknowledge its revocation.
-    ended = [is_a(each, Voucher) and each.body.not_after <= core.clock.now() for _, each in targets]
+    ended = [is_a(held, Voucher) and held.body.not_after <= core.clock.now() for _, held in targets]
     return {
         "record": record.id.hex(),
         "kind": record.header.kind,
@@ -169,19 +175,19 @@ def replaced_since(core: CoalitionCore, now: int) -> dict[bytes, int]:
     A credential is replaced if another one of the same subject continues it, directly or through others. If the newest
     of them does not count any more, it replaces nothing.
     """
-    found: dict[bytes, int] = {}
+    since: dict[bytes, int] = {}
     for record in core.holdings.every(Credential):
         if not record.body.previous or _why_ended(core, record, now):
             continue
         later = record
         while (
             before := core.holdings.get(later.body.previous, Credential)
-        ) is not None and before.id not in found:
+        ) is not None and before.id not in since:
             if (before.member, before.body.subject) != (later.member, later.body.subject):
                 break
-            found[before.id] = max(later.header.at, later.body.not_before)
+            since[before.id] = max(later.header.at, later.body.not_before)
             later = before
-    return found
+    return since
 
 
 def _why_ended(core: CoalitionCore, record: VerifiedRecord[Credential], now: int) -> str:

@@ -48,31 +48,35 @@ def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterabl
     if intent.member != core.identity.member or all(need["code"] != NEED for need in needs):
         return None
     wanted = together(core, intent.id)[0][1].hex()
-    waiting = [each for each in held_runs(core) if any(step.intent == wanted for step in each.steps)]
+    waiting = [run for run in held_runs(core) if any(step.intent == wanted for step in run.steps)]
     # Of equal runs, the one that the intent belongs to comes first.
     waiting.sort(key=lambda run: (run.origin != intent.body.run.run, run.since, run.run))
-    held = next((each for each in waiting if each.makes and not is_signed(core, each)), None)
+    held = next((run for run in waiting if run.makes and not is_signed(core, run)), None)
     if held is None or len(held.makes) > ASSETS_MAX:
         return None
-    own = [each for each in (credentials_for(core, public) if public else []) if each.member == intent.member]
+    own = [
+        record
+        for record in (credentials_for(core, public) if public else [])
+        if record.member == intent.member
+    ]
     return {
         "run": held.origin,
         "job": held.job,
-        "assets": _named_in(core, held),
+        "assets": _ticket_assets(core, held),
         "purpose": "" if held.purposes else intent.body.purpose,
         "signers": [
             {
-                "credential": each.id.hex(),
-                "member": each.member,
-                "subject": each.body.subject,
-                "why": why_refused(core, held, each),
+                "credential": credential.id.hex(),
+                "member": credential.member,
+                "subject": credential.body.subject,
+                "why": why_refused(core, held, credential),
             }
-            for each in own
+            for credential in own
         ],
     }
 
 
-def _named_in(core: CoalitionCore, held: HeldRun) -> list[str]:
+def _ticket_assets(core: CoalitionCore, held: HeldRun) -> list[str]:
     """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
     if core.is_alone or not core.coalitions.are_several:
         return held.makes
@@ -104,8 +108,8 @@ def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[C
 def is_signed(core: CoalitionCore, held: HeldRun) -> bool:
     """Whether somebody has signed a ticket for a run, or it was asked for with one."""
     tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
-    return any(each.header.coalition == core.coalition for each in tickets) or any(
-        ticket_named(each) is not None for each in _intents(core, held)
+    return any(ticket.header.coalition == core.coalition for ticket in tickets) or any(
+        ticket_named(intent) is not None for intent in _intents(core, held)
     )
 
 

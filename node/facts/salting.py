@@ -39,7 +39,7 @@ def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Whether an output may only be recorded with a salted digest: it is sealed, or its copy would wait."""
     has_partners = not all(core.is_alone for core, _, _ in step)
     return any(
-        _is_sealed(core, output) or (has_partners and _waits(core, output))
+        _is_sealed(core, output) or (has_partners and _copy_waits(core, output))
         for core, output in _outputs(step)
         if output.group.asset == asset
     )
@@ -50,9 +50,9 @@ def hides_discarded(step: Sequence[PermittedIntent], asset: str) -> bool:
     if asset in salted_outputs(step):
         return True
     return any(
-        made.body.content.salted
+        version.body.content.salted
         for core, intent, permit in step
-        for _, made in inputs_permitted(core, intent, permitted_classes(intent.body, permit.body.claims))
+        for _, version in inputs_permitted(core, intent, permitted_classes(intent.body, permit.body.claims))
     )
 
 
@@ -80,7 +80,7 @@ def _has_checked_class(core: CoalitionCore, output: PermittedClass) -> bool:
     return any(class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes)
 
 
-def _waits(core: CoalitionCore, output: PermittedClass) -> bool:
+def _copy_waits(core: CoalitionCore, output: PermittedClass) -> bool:
     policies = [bundle.policy for bundle in core.policies]
     named = {name for policy in policies for release in policy.releases for name in release.recipients}
     return any(checks_versions(policies, output.claim.state, name) for name in named - {core.identity.member})

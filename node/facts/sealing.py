@@ -29,20 +29,21 @@ from comity.protocol.writing.verified import VerifiedRecord
 
 def seals(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
     """Whether a policy of a coalition seals a class that some data have, or that their asset has today."""
-    sealed = [name for each in core.policies for name in each.policy.sealed]
+    sealed = [name for bundle in core.policies for name in bundle.policy.sealed]
     if not sealed:
         return False
-    classes = [rule.data_class for each in core.policies if (rule := each.rule_for(asset)) is not None]
+    classes = [rule.data_class for bundle in core.policies if (rule := bundle.rule_for(asset)) is not None]
     classes += state.data_classes if state is not None else ()
     return any(class_within(inner, outer) for inner in classes for outer in sealed)
 
 
-def must_be_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
+def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
     """Whether a policy in force seals a version, in any coalition that has a record of it."""
     if not any(bundle.policy.sealed for holder in core.coalitions for bundle in holder.policies):
         return False
     return any(
-        seals(holder, made.body.asset, twin.header.governance) for holder, twin in with_twins(core, made)
+        seals(holder, version.body.asset, twin.header.governance)
+        for holder, twin in with_twins(core, version)
     )
 
 
@@ -51,16 +52,16 @@ def is_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
     return bool(made.body.seal) or must_be_sealed(core, made)
 
 
-def with_same_bytes(core: CoalitionCore, made: VersionRecord) -> list[VersionRecord]:
+def with_same_bytes(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
     """The other versions of a slot whose records have the digest of one."""
-    body, slot = made.body, (made.member, made.body.asset, made.body.partition)
+    body, slot = version.body, (version.member, version.body.asset, version.body.partition)
     near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
-    ids = (each for number in near for each in sorted(core.holdings.promoted_in((*slot, number))))
+    ids = (other for number in near for other in sorted(core.holdings.promoted_in((*slot, number))))
     return [
-        each
-        for each in core.holdings.get_all(ids, Actuation)
-        if (each.header.realm, each.body.content.digest) == (made.header.realm, body.content.digest)
-        and each.id != made.id
+        other
+        for other in core.holdings.get_all(ids, Actuation)
+        if (other.header.realm, other.body.content.digest) == (version.header.realm, body.content.digest)
+        and other.id != version.id
     ]
 
 
@@ -83,14 +84,14 @@ def inputs_permitted(
             *(permitted_class.group.items[i].inputs for i in indices_of(permitted_class.claim.extent.items)),
         )
         origins.update(crossing.origin for crossing in permitted_class.group.crossings)
-    yield from ((core, made) for made in core.holdings.get_all(sorted(ids), Actuation))
+    yield from ((core, version) for version in core.holdings.get_all(sorted(ids), Actuation))
     for origin, slots in crossed_by(core, intent.id).items() if origins else ():
         yield from (held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot))
 
 
 def require_attested(classes: Iterable[PermittedClass], recipient: Recipient) -> None:
     """Raises: Refused: `key_refused`: voters have attested a process, and it has not signed the recipient's key."""
-    for key in {each.claim.state.context_key for each in classes} - {b""}:
+    for key in {output.claim.state.context_key for output in classes} - {b""}:
         if not verify_signature(
             PublicKey(ED25519, key), recipient_statement(recipient.key), recipient.signature
         ):

@@ -95,7 +95,7 @@ def answer(
     causes = causes_shown(core, tracked.causes, led_to.get(tracked.standing, "" if restrictions else "defer"))
     needs = [need_form(need) for need in tracked.needs]
     if tracked.standing == "permitted" and tracked.permit is not None:
-        outputs = _for_bridge(core, tracked.intent, tracked.permit.body)
+        outputs = _outputs_of(core, tracked.intent, tracked.permit.body)
         whole = len(tracked.permit.body.claims) == len(tracked.intent.body.classes)
         restricted = not whole or any(output.mode != "execute" for output in outputs)
         return StepAnswer(
@@ -141,17 +141,17 @@ def _to_former_member(core: CoalitionCore, common: dict[str, Any]) -> StepAnswer
     own = core.identity.member
     causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
     needs = [need_form(Need("membership", parameters={"member": own}))]
-    said: dict[str, Any] = {**common, "votes": {}}
-    return StepAnswer(outcome="defer", causes=causes, needs=needs, **said)
+    fields: dict[str, Any] = {**common, "votes": {}}
+    return StepAnswer(outcome="defer", causes=causes, needs=needs, **fields)
 
 
 def _relies_on_statements(core: CoalitionCore, permit: Permit) -> bool:
     ask = core.holdings.get(permit.ask, Ask)
     named = core.holdings.get_all(ask.body.relied, Observation) if ask is not None else ()
-    return ask is None or any(is_statement(each, permit.t) for each in named)
+    return ask is None or any(is_statement(record, permit.t) for record in named)
 
 
-def _for_bridge(core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
+def _outputs_of(core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
     """The outputs of a permit, with the classes that follow into them and those that end there."""
     outputs = claimed_outputs(asked.body, permit.claims, core.holdings.governance())
     return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
@@ -173,30 +173,30 @@ def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Clai
         if index not in claimed:
             outcomes = outcomes_on(index, tracked.votes.values()).values()
             needs = union(*(outcome.needs for outcome in outcomes))
-            said = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
-            told = [need_form(need) for need in needs]
+            causes = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
+            forms = [need_form(need) for need in needs]
             if len(left) < ASSETS_TOLD_MAX:
-                told = needs_told(core, tracked.intent, told, asset=group.asset)
-            left.append(LeftOut(group.asset, said, told))
+                forms = needs_told(core, tracked.intent, forms, asset=group.asset)
+            left.append(LeftOut(group.asset, causes, forms))
     return left
 
 
 def _input_names(core: CoalitionCore, intent: Intent) -> list[str]:
     """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
-    return sorted({made.body.asset for made in core.holdings.get_all(intent.inputs(), Actuation)})
+    return sorted({version.body.asset for version in core.holdings.get_all(intent.inputs(), Actuation)})
 
 
 def _votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
     """For each member, the lowest mode of its vote, or the reason why there is no vote."""
-    said: dict[str, str] = {}
+    by_member: dict[str, str] = {}
     for member in sorted(core.holdings.epoch.members):
         vote = tracked.votes.get(member)
         if vote is not None:
             modes: Iterable[Mode] = (j.outcome.mode for j in vote.body.judgements)
-            said[member] = str(min(modes, key=lambda mode: mode.rank))
+            by_member[member] = str(min(modes, key=lambda mode: mode.rank))
         else:
-            said[member] = tracked.declined.get(member, "silent")
-    return said
+            by_member[member] = tracked.declined.get(member, "silent")
+    return by_member
 
 
 def obligation_for_bridge(obligation: Obligation) -> TermForm:
@@ -222,7 +222,9 @@ def claimed_outputs(
         plain = exempt_names(governance, group.asset) if governance is not None and keys else []
         exempt = [column_as_written(name) for name in plain if not permitted.classes_withholding(name)]
         bundles = governance.bundles if governance is not None else ()
-        said = {rule.reads_unbound() for each in bundles if (rule := each.rule_for(group.asset)) is not None}
+        unbound = {
+            rule.reads_unbound() for bundle in bundles if (rule := bundle.rule_for(group.asset)) is not None
+        }
         outputs.extend(
             PermittedOutput(
                 asset=group.asset,
@@ -235,7 +237,7 @@ def claimed_outputs(
                 exempt=exempt,
                 classed=classed,
                 copied=copied,
-                unbound=True in said and False not in said,
+                unbound=True in unbound and False not in unbound,
             )
             for index in sorted(indices_of(claim.extent.items))
         )
@@ -244,17 +246,17 @@ def claimed_outputs(
 
 def reason_of(tried: Sequence[WayTried]) -> str:
     """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
-    chosen = next((each for each in tried if each.chosen), None)
+    chosen = next((way for way in tried if way.chosen), None)
     if chosen is None:
         return ""
     if len(tried) == 1:
         return "it is the only way that serves the purpose and that the step can work in"
     if chosen.outcome in PERMITTED:
-        said = "it is the least harmful way that would be permitted"
+        reason = "it is the least harmful way that would be permitted"
         if chosen.outcome == "restrict":
-            said += ", and it is narrowed to what the permit lists"
-        waits = next((each.way for each in tried if each.outcome == "confirm"), None)
-        return said + (f"; {waits} would need a person's word" if waits is not None else "")
+            reason += ", and it is narrowed to what the permit lists"
+        waits = next((way.way for way in tried if way.outcome == "confirm"), None)
+        return reason + (f"; {waits} would need a person's word" if waits is not None else "")
     if chosen.outcome == "confirm":
         return "without a person's word no way would be permitted; it is the least harmful that lacks nothing else"
     return "no way would be permitted, and what is said of the most harmful one says the most"

@@ -22,10 +22,10 @@ from comity.protocol.writing.toml_values import date_of
 
 def waiting(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
-    backup = next((each.backup for each in reversed(core.restored.read())), 0)
-    said = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
+    backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
+    message = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
     hint = f"{renewal}, or have the operator confirm the restore: {core.restored.command}"
-    return Refused("restore_unconfirmed", said, 409, hint)
+    return Refused("restore_unconfirmed", message, 409, hint)
 
 
 def term_of(refusal: Refused) -> TermForm:
@@ -42,11 +42,11 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
         return
     for link in chain_of(credential, core.holdings):
         if state := core.restored.state_of(link):
-            said = (
+            text = (
                 f"the credential of {link.body.subject} counts as {state} in {core.name}: this node was restored from"
                 f" a backup, and another credential of the same holder was {state} since"
             )
-            raise Refused("credential_missing", said, 422, "issue a new one: comity credential issue --help")
+            raise Refused("credential_missing", text, 422, "issue a new one: comity credential issue --help")
     if (old := core.restored.waiting_link(credential)) is not None:
         doubt = f"the credential of {old.body.subject} may have been revoked or suspended since"
         raise waiting(core, doubt, "issue the credential again")
@@ -71,7 +71,7 @@ def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[Term
     if not wanted or core.restored.unconfirmed() is None:
         return []
     now, held = core.clock.now(), core.holdings.every(Credential)
-    approvers = (each.id for each in held if "approve" in each.body.actions and now < each.body.not_after)
+    approvers = (link.id for link in held if "approve" in link.body.actions and now < link.body.not_after)
     if not any(map(core.restored.waiting_link, approvers)):
         return []
     doubt = "approvals under credentials from before do not count yet"

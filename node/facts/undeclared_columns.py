@@ -47,17 +47,17 @@ def with_undeclared(
 
     Names of another coalition do not cross, so those columns stay undeclared.
     """
-    if not any(each.is_unseen for each in outputs.values()):
+    if not any(output.is_unseen for output in outputs.values()):
         return tuple(classes)
-    more = [(core, each.actuation) for each in supposed]
-    classed, names = _classed(core, classes, lambda _: more)
-    found = list(classes)
+    more = [(core, source.actuation) for source in supposed]
+    classed, names = _classed_columns(core, classes, lambda _: more)
+    groups = list(classes)
     for index, group in enumerate(classes):
         if group.columns and outputs[group.asset].is_unseen:
             keys = (classed[index].keys() & names.keys()).difference(map(column_key, group.columns))
             columns = (*group.columns, *sorted(names[key] for key in keys))
-            found[index] = msgspec.structs.replace(group, columns=columns[:COLUMNS_MAX])
-    return tuple(found)
+            groups[index] = msgspec.structs.replace(group, columns=columns[:COLUMNS_MAX])
+    return tuple(groups)
 
 
 def with_ended(
@@ -71,40 +71,40 @@ def with_ended(
     Args:
         crossed: the versions of other coalitions behind each origin.
     """
-    if not any(each.columns for each in outputs):
+    if not any(output.columns for output in outputs):
         return outputs
 
     def of_others(group: ItemClass) -> _Versions:
         slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
         return (held for slot in slots for held in core.coalitions.versions_in(slot))
 
-    classed, names = _classed(core, classes, of_others)
+    classed, names = _classed_columns(core, classes, of_others)
     of_asset: dict[str, dict[bytes, str]] = {}
     for group, keys in zip(classes, classed, strict=True):
         of_asset.setdefault(group.asset, {}).update(keys)
     # The items of one claim share their list of columns.
     ended: dict[int, dict[str, str]] = {}
-    for output in (each for each in outputs if id(each.columns) not in ended):
+    for output in (output for output in outputs if id(output.columns) not in ended):
         has = {column_key(column_spelled(name)) for name in output.columns}
-        left = ((key, given) for key, given in of_asset[output.asset].items() if has and key not in has)
+        left = ((key, label) for key, label in of_asset[output.asset].items() if has and key not in has)
         ended[id(output.columns)] = dict(sorted((column_as_written(names.get(k, "")), c) for k, c in left))
     governance, groups = (
         core.holdings.governance(),
         {group.asset: group for group in classes if group.columns},
     )
     renamed = {
-        name: _renamable(governance, each, of_asset[name]) for name, each in groups.items() if governance
+        name: _renamable(governance, group, of_asset[name]) for name, group in groups.items() if governance
     }
     return [
-        replace(each, ended=ended[id(each.columns)], classed=renamed.get(each.asset, each.classed))
-        for each in outputs
+        replace(output, ended=ended[id(output.columns)], classed=renamed.get(output.asset, output.classed))
+        for output in outputs
     ]
 
 
 def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes, str]) -> list[ClassedKeys]:
     """As `classed_keys`, for declared columns. Those that a policy lists or a note explains count as classed."""
     rules = (bundle.rule_for(group.asset) for bundle in governance.bundles)
-    listed = {each.name for rule in rules if rule is not None for each in rule.columns}.intersection(
+    listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
         group.columns
     )
     if governance.edition < Edition.THIRD or len(listed) == len(group.columns):
@@ -112,21 +112,21 @@ def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes,
     read = defaultdict[str, set[bytes]](set)
     for key, name in (*classed.items(), *_by_key(naming(governance, group.asset)).items()):
         read[name].add(key)
-    found: list[ClassedKeys] = []
+    renamable: list[ClassedKeys] = []
     for name, keys in sorted(read.items()):
         explained = (
             note.name
             for note in group.column_notes
-            if name in note.classes or any(keys & keys_of(each) for each in note.sources)
+            if name in note.classes or any(keys & keys_of(source) for source in note.sources)
         )
-        inherits = (each for each in group.columns if keys & keys_of(each))
-        made = keys.union(map(column_key, (*listed, *explained, *inherits)))
-        if not made.issuperset(map(column_key, group.columns)):
-            found.append(ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(made)).hex()))
-    return found
+        inherits = (column for column in group.columns if keys & keys_of(column))
+        written = keys.union(map(column_key, (*listed, *explained, *inherits)))
+        if not written.issuperset(map(column_key, group.columns)):
+            renamable.append(ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written)).hex()))
+    return renamable
 
 
-def _classed(
+def _classed_columns(
     core: CoalitionCore, classes: Sequence[ItemClass], more: Callable[[ItemClass], _Versions]
 ) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
     """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
@@ -137,7 +137,7 @@ def _classed(
     governance = core.holdings.governance()
     if governance is None or governance.edition < Edition.THIRD:
         return [{} for _ in classes], {}
-    found: list[dict[bytes, str]] = []
+    by_output: list[dict[bytes, str]] = []
     names = set[str]()
     # The partitions of an asset are mostly alike.
     known: dict[object, dict[bytes, str]] = {}
@@ -145,39 +145,41 @@ def _classed(
         classed = _by_key(listing(governance, group.asset))
         classed |= {column_key(note.name): min(note.classes) for note in group.column_notes if note.classes}
         names.update(group.columns, (note.name for note in group.column_notes))
-        read = [(core, made) for made in core.holdings.get_all(sorted(group.all_inputs()), Actuation)]
+        read = [(core, version) for version in core.holdings.get_all(sorted(group.all_inputs()), Actuation)]
         kinds = {
-            (holder.coalition, made.body.asset, made.body.content.columns, state.column_classes): (
+            (holder.coalition, version.body.asset, version.body.content.columns, state.column_classes): (
                 holder,
-                made,
+                version,
             )
-            for holder, made in (*read, *more(group))
-            if (state := made.header.governance) is not None
+            for holder, version in (*read, *more(group))
+            if (state := version.header.governance) is not None
         }
-        for kind, (holder, made) in kinds.items():
+        for kind, (holder, source) in kinds.items():
             if kind not in known:
-                known[kind] = _of_version(holder, made, names)
+                known[kind] = _classed_in_version(holder, source, names)
             classed |= known[kind]
         # One function makes an output and its parents, so it has read the inputs of all.
         for index in group.parents:
-            classed |= found[index]
-        found.append(classed)
-    if not any(found):
-        return found, {}
+            classed |= by_output[index]
+        by_output.append(classed)
+    if not any(by_output):
+        return by_output, {}
     listed = (rule.classed() for bundle in governance.bundles for rule in bundle.policy.assets)
     named = {column_key(name): name for name in sorted(names)}
-    if any(not classed.keys() <= named.keys() for classed in found):
-        named = {column_key(each.name): each.name for some in listed for each in some} | named
-    return found, named
+    if any(not classed.keys() <= named.keys() for classed in by_output):
+        named = {column_key(column.name): column.name for some in listed for column in some} | named
+    return by_output, named
 
 
-def _of_version(core: CoalitionCore, made: VerifiedRecord[Actuation], names: set[str]) -> dict[bytes, str]:
+def _classed_in_version(
+    core: CoalitionCore, version: VerifiedRecord[Actuation], names: set[str]
+) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
-    names.update(made.body.content.columns)
-    for asked in core.holdings.get_all([made.body.intent], Intent):
-        for group in (group for group in asked.body.classes if group.asset == made.body.asset):
+    names.update(version.body.content.columns)
+    for asked in core.holdings.get_all([version.body.intent], Intent):
+        for group in (group for group in asked.body.classes if group.asset == version.body.asset):
             names.update(group.columns, (note.name for note in group.column_notes))
-    return _by_key(classes_of_version(core, made))
+    return _by_key(classes_of_version(core, version))
 
 
 def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> ColumnsByLabel:
@@ -204,12 +206,12 @@ def classed_keys(governance: Governance, group: ItemClass, state: GovernanceStat
 
     The state of an output that declares no columns has the keys of the classed columns of its inputs, too.
     """
-    read, made = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
+    read, written = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
     for (name, origin), keys in unpacked(governance, () if group.columns else state.column_classes).items():
-        made[name] |= keys
+        written[name] |= keys
         read[name] |= keys if origin != group.asset else set()
     return [
-        ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(made[name])).hex())
+        ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(written[name])).hex())
         for name, keys in sorted(read.items())
-        if EVERY not in made[name]
+        if EVERY not in written[name]
     ]

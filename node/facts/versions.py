@@ -40,52 +40,52 @@ VERSIONS_KEPT_MAX: Final = 16_384
 def work_on(core: CoalitionCore, intent: bytes) -> list[VerifiedRecord[Start | Actuation]]:
     """This organization's starts and actuations under all permits of an intent, the oldest first."""
     permits = only(Permit, core.holdings.about(intent))
-    under = (each for permit in permits for each in core.holdings.under(permit.id))
+    under = (record for permit in permits for record in core.holdings.under(permit.id))
     own = (r for r in under if (is_a(r, Start) or is_a(r, Actuation)) and r.member == core.identity.member)
     return sorted(own, key=lambda record: (record.header.at, record.body.attempt))
 
 
-def was_in_audit_mode(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> bool:
+def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
     """Whether the asset of an own version has been in audit mode since. Then it may have been written without a record.
 
     Such steps also run while the node is down, so the node never knows that there was none.
     """
-    asset = made.body.asset
-    if made.member != core.identity.member:
+    asset = version.body.asset
+    if version.member != core.identity.member:
         return False
-    records = {core: made, **dict(core.coalitions.twins(core, made))}
+    records = {core: version, **dict(core.coalitions.twins(core, version))}
     for coalition in core.coalitions:
         signed = list(placed_controls(coalition.store, "audit_mode"))
         place = coalition.store.place(records[coalition].id) if coalition in records else 0
         modes = audit_modes(body.parameters for _, _, body in signed)
-        found = False
+        was_covered = False
         for (stored, at, _), mode in zip(signed, modes, strict=True):
             covers = mode is not None and Observed(mode.patterns).covers(asset)
             # The order in a store is exact. For a coalition that lacks the version, only the time is left.
-            is_later = stored > place if place else at > made.header.at
-            found = (found or covers) if is_later else (bool(place) and covers)
-        if found:
+            is_later = stored > place if place else at > version.header.at
+            was_covered = (was_covered or covers) if is_later else (bool(place) and covers)
+        if was_covered:
             return True
     return core.observed().covers(asset)
 
 
-def run_behind(core: CoalitionCore, made: Actuation) -> RunReference:
+def run_behind(core: CoalitionCore, version: Actuation) -> RunReference:
     """The run that began the work on a version, or empty names. It may continue the run of the intent."""
-    started = core.holdings.get(made.start, Start)
+    started = core.holdings.get(version.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
 def verdicts_on(core: CoalitionCore, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
     """The verifications in which the writer of a staged result says why it was not promoted."""
     about = (*core.holdings.about(staged.id), *core.holdings.adverse_about({staged.id}))
-    return [each for each in only(Verification, about) if each.member == staged.member]
+    return [verdict for verdict in only(Verification, about) if verdict.member == staged.member]
 
 
 def with_twins(
-    core: CoalitionCore, made: VerifiedRecord[Actuation]
+    core: CoalitionCore, version: VerifiedRecord[Actuation]
 ) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
     """The records of a version in all coalitions that the organization takes part in, beginning with the given one."""
-    return [(core, made), *core.coalitions.twins(core, made)]
+    return [(core, version), *core.coalitions.twins(core, version)]
 
 
 def certificate_problems(
@@ -104,45 +104,50 @@ def certificate_problems(
             checked[permit.id + intent.id] = permit_problem(permit, intent, held, epoch)
         return checked[permit.id + intent.id]
 
-    for core, made in versions:
+    for core, version in versions:
         permit, intent = (
-            core.holdings.get(made.body.permit, Permit),
-            core.holdings.get(made.body.intent, Intent),
+            core.holdings.get(version.body.permit, Permit),
+            core.holdings.get(version.body.intent, Intent),
         )
-        if made.header.outcome != "promoted" or permit is None or intent is None:
-            yield (core, made), refuse("lineage_missing", asset=made.body.asset)
+        if version.header.outcome != "promoted" or permit is None or intent is None:
+            yield (core, version), refuse("lineage_missing", asset=version.body.asset)
             continue
-        held, _ = lineage_of((made.id,), core.holdings.get)
-        if (problem := actuation_problem(made, permit, intent, held, core.holdings.epochs, once)) is not None:
-            yield (core, made), problem
+        held, _ = lineage_of((version.id,), core.holdings.get)
+        if (
+            problem := actuation_problem(version, permit, intent, held, core.holdings.epochs, once)
+        ) is not None:
+            yield (core, version), problem
 
 
-def findings_against(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list[Finding]:
+def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
-    adverse = weighed(core.holdings, made, core.clock.now())
+    adverse = weighed(core.holdings, version, core.clock.now())
     if adverse is None:
         raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
     findings = [finding for findings in adverse.against.values() for finding in findings]
-    if made.id in adverse.struck:
-        return [refuse("input_struck", reason=adverse.struck[made.id], **version_named(made)), *findings]
+    if version.id in adverse.struck:
+        return [
+            refuse("input_struck", reason=adverse.struck[version.id], **version_named(version)),
+            *findings,
+        ]
     return findings
 
 
 def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[Actuation]:
-    made = core.holdings.get(target, Actuation)
-    if made is None:
+    version = core.holdings.get(target, Actuation)
+    if version is None:
         raise Refused("not_found", f"this node holds no version with the id {target.hex()[:16]}", 404)
-    return made
+    return version
 
 
-def report_counts(core: CoalitionCore, report: AnyRecord, made: AnyRecord) -> bool:
+def report_counts(core: CoalitionCore, report: AnyRecord, version: AnyRecord) -> bool:
     """Whether voters listen to the author of a report about this version."""
     governance = core.holdings.governance()
     if governance is None:
         return False
-    _, links = adverse_to({made.id}, core.holdings)
+    _, links = adverse_to({version.id}, core.holdings)
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
-    return may_report(report, made, speakers)
+    return may_report(report, version, speakers)
 
 
 def revoked_by(records: Iterable[AnyRecord]) -> set[bytes]:
@@ -165,32 +170,32 @@ def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] |
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
 def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
-    governance, made = holdings.governance(), holdings.get(version, Actuation)
-    if governance is None or governance.epoch.id != epoch or made is None:
+    governance, record = holdings.governance(), holdings.get(version, Actuation)
+    if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
-    return columns_withheld(holdings, governance, made), columns_replaced(holdings, governance, made)
+    return columns_withheld(holdings, governance, record), columns_replaced(holdings, governance, record)
 
 
 def said_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
-    made, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
-    if made is None or not columns:
+    record, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
+    if record is None or not columns:
         return ""
-    slot = made.body.asset + (f"@{made.body.partition}" if made.body.partition else "")
+    slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
     names = first_of([*map(column_as_written, columns)])
     return (
         f"{slot} was made under an earlier policy, and the policy in force withholds some of its columns. Nobody reads"
-        f" it in this coalition until {made.member} makes it again. The columns are: {names}"
+        f" it in this coalition until {record.member} makes it again. The columns are: {names}"
     )
 
 
-def why_stricter(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> str:
+def why_stricter(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
     """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
     holdings = core.holdings
-    permit, intent = holdings.get(made.body.permit, Permit), holdings.get(made.body.intent, Intent)
+    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
         return "this node does not hold its permit, so it cannot compare the rules"
-    stricter = stricter_since(holdings, governance_in(core), made, intent, permit)
+    stricter = stricter_since(holdings, governance_in(core), version, intent, permit)
     rules = f"it was made under earlier rules, and those of {core.name} now"
     if stricter.columns:
         return (
@@ -210,11 +215,11 @@ def require_up_to_date(
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
     """
     heads = standing_heads(core, asset, partition, realm)
-    said = said_outdated(core, heads[0].actuation, kept) if heads else ""
-    if not said:
+    message = said_outdated(core, heads[0].actuation, kept) if heads else ""
+    if not message:
         return
     writer = core.holdings.epoch.writer_of(asset)
     hint = "materialize it again"
     if writer != core.identity.member:
         hint = f"ask {writer} to {hint}, and then run this step again"
-    raise Refused("input_without_lineage", said, 409, hint)
+    raise Refused("input_without_lineage", message, 409, hint)

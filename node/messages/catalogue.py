@@ -68,12 +68,12 @@ class CausePage:
 def pages() -> Mapping[str, tuple[CausePage, ...]]:
     """Each code with its texts, one for each family that has the code, in the order of the families."""
     written = json.loads(Path(__file__).with_name("causes.json").read_bytes())
-    listed = [CausePage(**each) for each in written]
+    listed = [CausePage(**fields) for fields in written]
     order = list(FAMILIES)
-    found: dict[str, tuple[CausePage, ...]] = {}
+    by_code: dict[str, tuple[CausePage, ...]] = {}
     for page in sorted(listed, key=lambda page: (page.code, order.index(page.family))):
-        found[page.code] = (*found.get(page.code, ()), page)
-    return found
+        by_code[page.code] = (*by_code.get(page.code, ()), page)
+    return by_code
 
 
 def page_for(code: str, *families: Family) -> CausePage | None:
@@ -86,6 +86,6 @@ def near(code: str) -> tuple[str, ...]:
     """Codes with a similar spelling, and codes that contain the given text."""
     import difflib
 
-    within = [each for each in pages() if code and code in each]
+    within = [known for known in pages() if code and code in known]
     close = difflib.get_close_matches(code, list(pages()), n=NEAR_MAX)
     return tuple(dict.fromkeys([*close, *within]))[:NEAR_MAX]

@@ -10,7 +10,7 @@ from comity.node.messages.escaping import word
 
 
 def _listed(text: str) -> frozenset[str]:
-    return frozenset(" ".join(each.split()) for each in text.split(","))
+    return frozenset(" ".join(command.split()) for command in text.split(","))
 
 
 NEED_COALITION: Final = _listed(
@@ -48,10 +48,10 @@ def completed(text: str, commands: Collection[str], option: str, value: Callable
     """Add an option to some commands in a text, unless they have it. Nothing is added if its value is empty."""
 
     def complete(match: re.Match[str]) -> str:
-        name = next((each for each in (match[1] + (match[2] or ""), match[1]) if each in commands), "")
+        name = next((words for words in (match[1] + (match[2] or ""), match[1]) if words in commands), "")
         rest = _END.split(text[match.end() :], maxsplit=1)[0]
-        if not name or f" {option} " in rest or not (given := value()):
+        if not name or f" {option} " in rest or not (argument := value()):
             return match[0]
-        return f"comity {name} {option} {word(given)}{match[0].removeprefix(f'comity {name}')}"
+        return f"comity {name} {option} {word(argument)}{match[0].removeprefix(f'comity {name}')}"
 
     return _COMMAND.sub(complete, text)

@@ -34,12 +34,12 @@ def making_again(asset: str, state: str) -> str:
     return asking_again(asset)
 
 
-def copy_ended(made: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
+def copy_ended(body: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = ", and have the new version approved" * (is_result and not is_answer(made.asset))
-    said = f"{_version(made)} is not copied: {reason}. {making_again(made.asset, state)}{approved}"
+    approved = ", and have the new version approved" * (is_result and not is_answer(body.asset))
+    text = f"{_version(body)} is not copied: {reason}. {making_again(body.asset, state)}{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
-    return TermForm(code, {"asset": made.asset, "member": member}, message=said)
+    return TermForm(code, {"asset": body.asset, "member": member}, message=text)
 
 
 def copy_due(asset: str, *, is_result: bool) -> TermForm:
@@ -53,9 +53,11 @@ def copy_due(asset: str, *, is_result: bool) -> TermForm:
     )
 
 
-def crossing_ended(made: Actuation, member: str, owner: str) -> TermForm:
-    said = f"{_version(made)} is not copied: no agreement of its owner {owner} to the crossing is in force"
-    return TermForm("copy_not_agreed", {"asset": made.asset, "member": member, "owner": owner}, message=said)
+def crossing_ended(version: Actuation, member: str, owner: str) -> TermForm:
+    text = f"{_version(version)} is not copied: no agreement of its owner {owner} to the crossing is in force"
+    return TermForm(
+        "copy_not_agreed", {"asset": version.asset, "member": member, "owner": owner}, message=text
+    )
 
 
 def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
@@ -69,28 +71,30 @@ def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
     return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
-def _version(made: Actuation) -> str:
-    return f"version {made.generation} of {made.asset}" + (f"@{made.partition}" if made.partition else "")
+def _version(body: Actuation) -> str:
+    return f"version {body.generation} of {body.asset}" + (f"@{body.partition}" if body.partition else "")
 
 
-def copy_lacks(made: Actuation, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[TermForm]:
+def copy_lacks(
+    version: Actuation, member: str, lacks: ReleaseNeeds, coalition: str = ""
+) -> Iterator[TermForm]:
     """The permissions that a copy for a member lacks, and what would help."""
-    asset, to = made.asset, "every member" if member == EVERYBODY else member
+    asset, to = version.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"
         policy = f"the policy of {coalition}" if coalition else "the policy"
-        said = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
-        yield TermForm("copy_not_released", {**about, "data_class": name}, message=said)
+        text = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
+        yield TermForm("copy_not_released", {**about, "data_class": name}, message=text)
     command = f"comity release approve {asset} --to {shlex.quote(member)}"
     command += f" --coalition {shlex.quote(coalition)}" * bool(coalition)
     for name in lacks.approvals:
-        said = (
+        text = (
             f"a copy for {to} needs the approval of {with_article(name)}"
             f"{' for each version' * (name in lacks.each_version)}:"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
-        yield TermForm("copy_not_approved", {**about, "class": name}, message=said)
+        yield TermForm("copy_not_approved", {**about, "class": name}, message=text)
     for owner in lacks.owners:
-        said = f"{owner} owns a part of the data and has not agreed to a copy for {to}: there, `{command}`"
-        yield TermForm("copy_not_agreed", {**about, "owner": owner}, message=said)
+        text = f"{owner} owns a part of the data and has not agreed to a copy for {to}: there, `{command}`"
+        yield TermForm("copy_not_agreed", {**about, "owner": owner}, message=text)

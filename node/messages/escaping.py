@@ -84,9 +84,9 @@ def names_as_written(value: Any) -> Any:
         return assets_as_written(value)
     if isinstance(value, dict):
         fields = cast("dict[str, Any]", value)
-        return {assets_as_written(name): names_as_written(each) for name, each in fields.items()}
+        return {assets_as_written(name): names_as_written(field) for name, field in fields.items()}
     if isinstance(value, list | tuple):
-        return [names_as_written(each) for each in cast("list[Any]", value)]
+        return [names_as_written(entry) for entry in cast("list[Any]", value)]
     return value
 
 

@@ -28,27 +28,27 @@ def completed(
         parameters: the parameters of the cause or the need.
         asked: the view of the intent that has the cause or the need; None if there is none.
     """
-    known = _known(parameters, asked or {})
+    known = _placeholder_values(parameters, asked or {})
     filled = (_filled(command.split(" "), known) for command in commands)
     return list(dict.fromkeys(" ".join(words) for words in filled if _OURS.isdisjoint(words)))
 
 
-def _known(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, str]:
+def _placeholder_values(parameters: Mapping[str, Any], asked: Mapping[str, Any]) -> dict[str, str]:
     """Return the values of the placeholders. The value of `--asset` is the asset to be made."""
     asset, partition = str(parameters.get("asset", "")), str(parameters.get("partition", ""))
-    made = [str(each["asset"]) for each in asked.get("assets", ())]
-    said = {
+    outputs = [str(output["asset"]) for output in asked.get("assets", ())]
+    values = {
         "ASSET": asset,
         "PARTITION": partition,
         "ASSET@PARTITION": f"{asset}@{partition}" if asset and partition else asset,
-        _OF_OUTPUT: made[0] if made else asset,
+        _OF_OUTPUT: outputs[0] if outputs else asset,
         "INTENT": str(asked.get("intent", "")),
         "DECISION": str(asked.get("intent", "")),
         "RUN": str(asked.get("run", "")),
         "JOB": str(asked.get("job", "")),
         "TIER": str(parameters.get("tier_to", parameters.get("tier", ""))),
     }
-    return {name: word(value) for name, value in said.items() if value}
+    return {name: word(value) for name, value in values.items() if value}
 
 
 def _filled(words: list[str], known: Mapping[str, str]) -> list[str]:

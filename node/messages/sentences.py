@@ -56,9 +56,9 @@ def cause_sentence(code: str, parameters: Parameters) -> str:
     If the sentence names no asset, the version and the check that it is about follow in parentheses.
     """
     page = page_for(code, "cause", "node")
-    said = _filled(page.sentence, parameters) if page else ""
-    about = _about(parameters) if page and said and "{asset}" not in page.sentence else ""
-    return f"{said} ({about})" if about else said
+    sentence = _filled(page.sentence, parameters) if page else ""
+    about = _about(parameters) if page and sentence and "{asset}" not in page.sentence else ""
+    return f"{sentence} ({about})" if about else sentence
 
 
 def _about(parameters: Parameters) -> str:
@@ -73,7 +73,7 @@ def _about(parameters: Parameters) -> str:
 def need_sentence(code: str, parameters: Parameters) -> str:
     """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
     page = page_for(code, "need")
-    whose = [_filled(each, parameters) for each in _REVIEWER if code == "code_review"]
+    whose = [_filled(template, parameters) for template in _REVIEWER if code == "code_review"]
     by = " by somebody" * any(whose) + "".join(whose)
     return _filled(page.sentence, parameters) + by if page else ""
 
@@ -122,11 +122,11 @@ def spelled(term: TermForm) -> str:
 
 def with_counting(obligation: TermForm) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
-    said, is_group = spelled(obligation), obligation.code == "min_group_rows"
+    sentence, is_group = spelled(obligation), obligation.code == "min_group_rows"
     return (
-        f"{said}; it counts the rows of the table"
+        f"{sentence}; it counts the rows of the table"
         if is_group and "distinct" not in obligation.parameters
-        else said
+        else sentence
     )
 
 

@@ -42,19 +42,19 @@ def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
         sentences: what rules of the policy say to people, by their ids (`Governance.sentences`).
     """
     parameters = dict(cause.parameters)
-    said = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
-    said = said or assets_as_written(cause_sentence(cause.code, parameters))
+    sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
+    sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
     if "column_classes" in parameters:
-        said = f"{said or 'a rule forbids such columns in this asset'} ({_followed(parameters)})"
-    return TermForm(cause.code, parameters, cause.rule, said)
+        sentence = f"{sentence or 'a rule forbids such columns in this asset'} ({_followed(parameters)})"
+    return TermForm(cause.code, parameters, cause.rule, sentence)
 
 
 def _followed(parameters: Mapping[str, int | str]) -> str:
     """Say which classes have followed the columns of a cause, and from which assets."""
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
-    said = f"class {', '.join(map(visible_word, classes))}"
-    origins = ", ".join(visible_word(assets_as_written(each)) for each in assets if each)
-    return f"{said}, from {origins or 'its inputs'}"
+    phrase = f"class {', '.join(map(visible_word, classes))}"
+    origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
+    return f"{phrase}, from {origins or 'its inputs'}"
 
 
 def require_code(what: str, text: str) -> None:
@@ -64,8 +64,8 @@ def require_code(what: str, text: str) -> None:
         Refused: `form_invalid`.
     """
     if re.fullmatch(r"[a-z][a-z0-9_]{0,63}", text) is None:
-        said = f"{what} {text!r:.80} is not a code: write small letters, digits and _, as in row_count_wrong"
-        raise Refused("form_invalid", said, 422)
+        error = f"{what} {text!r:.80} is not a code: write small letters, digits and _, as in row_count_wrong"
+        raise Refused("form_invalid", error, 422)
 
 
 def cause_of(term: TermForm) -> Cause:
@@ -98,5 +98,5 @@ def governance_form(state: GovernanceState) -> GovernanceForm:
         weight=state.weight,
         data_classes=list(state.data_classes),
         authority_classes=list(state.authority_classes),
-        restrictions=[obligation_form(each) for each in state.restrictions],
+        restrictions=[obligation_form(term) for term in state.restrictions],
     )

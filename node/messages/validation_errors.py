@@ -27,7 +27,7 @@ _NAMES: Final = ("asset", "step", "name", "code", "run")
 
 
 def _types(union: str) -> str:
-    return " or ".join(_TYPES.get(each, each) for each in union.split(" | "))
+    return " or ".join(_TYPES.get(name, name) for name in union.split(" | "))
 
 
 _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
@@ -65,13 +65,13 @@ def misfit(problem: Exception, value: object = None) -> str:
         problem: the error of msgspec, or one that repeats its text. Any other text stays as it is.
         value: the whole value, if it is known. Entries of lists are then named by what people call them.
     """
-    found = _PLACE.fullmatch(_FORM.sub("", str(problem), count=1))
-    said = found["said"] if found is not None else str(problem)
-    told = next((words(match) for pattern, words in _WORDS if (match := re.fullmatch(pattern, said))), said)
-    place = _place(found["path"] or "", value) if found is not None else ""
-    if found is not None and found["key"]:
+    parts = _PLACE.fullmatch(_FORM.sub("", str(problem), count=1))
+    error = parts["said"] if parts is not None else str(problem)
+    why = next((words(match) for pattern, words in _WORDS if (match := re.fullmatch(pattern, error))), error)
+    place = _place(parts["path"] or "", value) if parts is not None else ""
+    if parts is not None and parts["key"]:
         place = f"a name in {place}"
-    return f"{place}: {told}" if place else told
+    return f"{place}: {why}" if place else why
 
 
 def _place(path: str, value: object) -> str:
@@ -88,7 +88,7 @@ def _place(path: str, value: object) -> str:
         if step[2] != "...":
             entries = cast("Sequence[object]", value) if isinstance(value, list | tuple) else ()
             value = entries[int(step[2])] if int(step[2]) < len(entries) else None
-            names = [each for key in _NAMES if (each := _part(value, key)) and isinstance(each, str)]
+            names = [name for key in _NAMES if (name := _part(value, key)) and isinstance(name, str)]
             parts[-1] = f"entry {int(step[2]) + 1} of {field}" + (f" ({named(names[0])})" if names else "")
     return " in ".join(reversed(parts))
 

@@ -15,18 +15,18 @@ if TYPE_CHECKING:
 def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
     return [
         {
-            "asset": each.asset,
-            "origins": [origin.hex() for origin in each.origins],
-            "carrier": each.by.record.member,
-            "coalition": each.by.recognition.coalition.hex(),
-            "name": each.by.recognition.name,
-            "epoch": each.by.quorum.chain[-1].number,
-            "members": len(each.by.quorum.chain[-1].members),
-            "signers": list(each.by.quorum.signers),
-            "until": each.by.record.body.not_after,
-            "voucher": each.by.record.id.hex(),
+            "asset": vouching.asset,
+            "origins": [origin.hex() for origin in vouching.origins],
+            "carrier": vouching.by.record.member,
+            "coalition": vouching.by.recognition.coalition.hex(),
+            "name": vouching.by.recognition.name,
+            "epoch": vouching.by.quorum.chain[-1].number,
+            "members": len(vouching.by.quorum.chain[-1].members),
+            "signers": list(vouching.by.quorum.signers),
+            "until": vouching.by.record.body.not_after,
+            "voucher": vouching.by.record.id.hex(),
         }
-        for each in vouchings
+        for vouching in vouchings
     ]
 
 

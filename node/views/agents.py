@@ -19,14 +19,14 @@ IN_FORCE: Final = ("in force", "replaced")
 
 def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
     """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
-    found: list[tuple[int, AgentCredential]] = []
+    numbered: list[tuple[int, AgentCredential]] = []
     for coalition in core.coalitions.present():
         rows = [row for row in node_state.credentials(coalition) if row["subject_kind"] == "agent"]
         continued = {(row["subject"], row.get("previous")) for row in rows}
         for row in rows:
             if key and (row["member"], row["key"]["value"]) != (coalition.identity.member, key):
                 continue
-            own, *above = chain_of(bytes.fromhex(row["credential"]), coalition.holdings)
+            credential, *above = chain_of(bytes.fromhex(row["credential"]), coalition.holdings)
             reads, makes = parted(row["member"], row["assets"])
             shown: AgentCredential = {
                 **row,
@@ -36,32 +36,32 @@ def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
                 "reads": reads,
                 "makes": makes,
                 "current": (row["subject"], row["credential"]) not in continued,
-                "suspended_until": suspended_until(coalition, own),
-                "suspensions": len(suspensions(coalition, own)),
-                "unconfirmed": coalition.restored.waiting_link(own.id) is not None,
+                "suspended_until": suspended_until(coalition, credential),
+                "suspensions": len(suspensions(coalition, credential)),
+                "unconfirmed": coalition.restored.waiting_link(credential.id) is not None,
             }
-            found.append((own.header.number, shown))
-    return [row for _, row in sorted(found, key=lambda pair: -pair[0])]
+            numbered.append((credential.header.number, shown))
+    return [row for _, row in sorted(numbered, key=lambda pair: -pair[0])]
 
 
 def agents(core: CoalitionCore) -> list[AgentSummary]:
     """All agents that have credentials, this organization's first."""
-    found: dict[str, AgentSummary] = {}
+    by_id: dict[str, AgentSummary] = {}
     for row in credentials(core):
         name, state = row["subject"], row["state"]
-        if name not in found:
+        if name not in by_id:
             today = requests_of(core).count(name, start_of_day(core))
-            found[name] = {
+            by_id[name] = {
                 "agent": name,
                 "member": row["member"],
                 "state": state,
                 "credentials": [],
                 "requests_today": today,
             }
-        found[name]["credentials"].append(row)
+        by_id[name]["credentials"].append(row)
         if state in IN_FORCE:
-            found[name]["state"] = "in force"
-    return sorted(found.values(), key=lambda agent: (agent["member"] != core.identity.member, agent["agent"]))
+            by_id[name]["state"] = "in force"
+    return sorted(by_id.values(), key=lambda agent: (agent["member"] != core.identity.member, agent["agent"]))
 
 
 def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:
@@ -70,12 +70,12 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     Raises:
         Refused: `not_found`.
     """
-    fitting = [each for each in listed if each["agent"] == name or each["agent"].endswith(f"/{name}")]
-    fitting = [each for each in fitting if each["member"] == member] or fitting
+    fitting = [agent for agent in listed if agent["agent"] == name or agent["agent"].endswith(f"/{name}")]
+    fitting = [agent for agent in fitting if agent["member"] == member] or fitting
     if len(fitting) != 1:
-        known = first_of([each["agent"] for each in fitting or listed]) or "none"
-        said = "several agents are" if fitting else "no agent is"
-        raise Refused("not_found", f"{said} named {name!r:.80}: there are {known}", 404, "comity agent list")
+        known = first_of([agent["agent"] for agent in fitting or listed]) or "none"
+        who = "several agents are" if fitting else "no agent is"
+        raise Refused("not_found", f"{who} named {name!r:.80}: there are {known}", 404, "comity agent list")
     return fitting[0]
 
 
@@ -93,13 +93,13 @@ def details(
     wanted = Selection(since=since, person=summary["agent"], member=summary["member"], limit=limit)
     intents: list[Any] = [
         row
-        for each in (() if before else core.coalitions.present())
-        for row in api_listings.intents(each, wanted).rows
+        for coalition in (() if before else core.coalitions.present())
+        for row in api_listings.intents(coalition, wanted).rows
         if row["requester"] == summary["agent"] and requests.get(row["run"]) is None
     ]
     return {
         **summary,
-        "calls": [_call(each) for each in calls[:limit]],
+        "calls": [_call(request) for request in calls[:limit]],
         "next": calls[limit - 1].id if len(calls) > limit else "",
         "intents": sorted(intents, key=lambda row: -row["at"])[:limit],
     }

@@ -46,12 +46,12 @@ def intents(core: CoalitionCore, wanted: Selection) -> Listed:
         if not _may_be_wanted(record, chosen) or (asked := core.holdings.get(record.id, Intent)) is None:
             return None
         shown = views.intent_row(core, asked) if _was_wanted(core, asked, chosen) else None
-        return shown if shown is None or chosen.of_outcome(*_words_for(core, shown)) else None
+        return shown if shown is None or chosen.of_outcome(*_outcome_words(core, shown)) else None
 
     return page_of_records(core, ("intent",), chosen, row)
 
 
-def _words_for(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
+def _outcome_words(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
     """The standing of an intent, and its outcome; for a partner's undecided intent, this organization's vote."""
     yield row["standing"]
     if row["standing"] == SEEN:
@@ -111,7 +111,7 @@ def _is_wanted(
     """Whether an intent is about data of a wanted class, and of a wanted person: the requester or an approver."""
     if chosen.wanted.data_class:
         classes = data_classes_of(core, intent.body, governance).values()
-        if not chosen.of_classes(name for each in classes for name in each):
+        if not chosen.of_classes(name for names in classes for name in names):
             return False
     return chosen.of_people(_people(core, intent))
 
@@ -133,8 +133,8 @@ def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
         return (
             chosen.of_member(row["member"])
-            and chosen.of_assets(each["asset"] for each in row["assets"])
-            and chosen.of_outcome(*_words_for(core, row))
+            and chosen.of_assets(output["asset"] for output in row["assets"])
+            and chosen.of_outcome(*_outcome_words(core, row))
             and (
                 chosen.of_people([row["requester"]])
                 if record is None
@@ -156,7 +156,7 @@ def _place_of_waiting(row: Any) -> tuple[int, str]:
 def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
     """Revocations and suspensions, the newest first."""
     chosen = Filter.of(core, wanted, ("revocation", "suspension"))
-    found = [
+    records = [
         record
         for kind in ("revocation", "suspension")
         for record in core.holdings.state.of_kind(kind)
@@ -165,7 +165,7 @@ def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
         and (not (wanted.person or wanted.asset or wanted.data_class) or _is_about(core, record, chosen))
     ]
     page = page_of_rows(
-        found,
+        records,
         lambda record: place_of(record.header.at, record.id.hex()),
         lambda record: record.member,
         chosen,
@@ -220,8 +220,8 @@ def transitions(core: CoalitionCore, wanted: Selection) -> Listed:
 
 def _classes_below(core: CoalitionCore, pattern: str, since: int) -> Iterator[str]:
     """The data classes that assets matching a pattern have by the policies in force, or had at a time."""
-    found = (core.holdings.governance(), governance_at(core, since))
-    for bundle in (bundle for governance in found if governance is not None for bundle in governance.bundles):
+    both = (core.holdings.governance(), governance_at(core, since))
+    for bundle in (bundle for governance in both if governance is not None for bundle in governance.bundles):
         first = bundle.rule_for(pattern)
         rules = (rule for rule in bundle.policy.assets if pattern_within(rule.pattern, pattern))
         yield from (rule.data_class for rule in (*rules, *([first] if first is not None else [])))
@@ -267,23 +267,23 @@ def lineage(core: CoalitionCore, target: bytes, wanted: Selection) -> Lineage:
         return ancestry.lineage(core, target)
     chosen = Filter.of(core, wanted, ("promoted", "quarantined", "rolled_back", "execute", "restrict"))
 
-    def is_wanted(made: VerifiedRecord[Actuation]) -> bool:
-        holder = core.coalitions.holder(made.id, core)
-        state, intent = made.header.governance, holder.holdings.get(made.body.intent, Intent)
+    def is_wanted(version: VerifiedRecord[Actuation]) -> bool:
+        holder = core.coalitions.holder(version.id, core)
+        state, intent = version.header.governance, holder.holdings.get(version.body.intent, Intent)
         if not (
-            chosen.of_member(made.member)
-            and chosen.of_assets([made.body.asset])
+            chosen.of_member(version.member)
+            and chosen.of_assets([version.body.asset])
             and chosen.of_classes(state.data_classes if state is not None else ())
             and chosen.of_people(_people(holder, intent) if intent is not None else ())
         ):
             return False
-        row = ancestry.version_row(holder, made) if wanted.outcome else None
+        row = ancestry.version_row(holder, version) if wanted.outcome else None
         return row is None or chosen.of_outcome(row["state"], row.get("mode", ""))
 
     def choose(versions: list[VerifiedRecord[Actuation]]) -> Listed:
-        found = filter(is_wanted, versions)
+        matching = filter(is_wanted, versions)
         return page_of_rows(
-            found,
+            matching,
             lambda version: place_of(version.header.at, version.id.hex()),
             lambda version: version.member,
             chosen,

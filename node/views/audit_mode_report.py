@@ -67,12 +67,12 @@ def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> Observatio
     except ConfigError as exc:
         raise Refused("form_invalid", str(exc), 422) from exc
     rows = core.store.observations()
-    newest = _newest(core, rows)
+    newest = _newest_reasons(core, rows)
     asked = [row for row in rows if row.asset and row.updated >= since and pattern_matches(wanted, row.asset)]
     shown = sorted((row for row in asked if row.asset in newest), key=_order)
     assets = {row.asset for row in shown}
     ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, newest)}
-    known = _Known(newest, _readers(newest), policy_in_force(core))
+    known = _Known(newest, _readers_by_asset(newest), policy_in_force(core))
     return {
         "patterns": list(core.observed().patterns),
         "assets": len(assets),
@@ -125,18 +125,18 @@ Newest: TypeAlias = Mapping[str, list[Seen]]
 """By asset that is not enforced: the reasons of its newest run."""
 
 
-def _newest(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
+def _newest_reasons(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
     governance, observed = core.holdings.governance(), core.observed()
-    found: dict[str, list[Seen]] = {}
+    by_asset: dict[str, list[Seen]] = {}
     for row in rows:
         is_enforced = (
             governance is not None and governance.governs(row.asset) and not observed.covers(row.asset)
         )
         if row.asset and not is_enforced:
-            found.setdefault(row.asset, []).append(seen_in(row))
+            by_asset.setdefault(row.asset, []).append(seen_in(row))
     return {
-        asset: [seen for seen in listed if seen.noted == max(each.noted for each in listed)]
-        for asset, listed in found.items()
+        asset: [seen for seen in listed if seen.noted == max(other.noted for other in listed)]
+        for asset, listed in by_asset.items()
     }
 
 
@@ -161,13 +161,13 @@ def _is_ungoverned(core: CoalitionCore, asset: str, newest: Newest) -> bool:
     return not is_named and all(seen.outcome == UNGOVERNED for seen in newest[asset])
 
 
-def _readers(newest: Newest) -> dict[str, list[str]]:
+def _readers_by_asset(newest: Newest) -> dict[str, list[str]]:
     """By asset: the assets whose newest run read it."""
-    found: defaultdict[str, set[str]] = defaultdict(set)
+    readers: defaultdict[str, set[str]] = defaultdict(set)
     for asset, listed in newest.items():
         for name in {name for seen in listed for name in seen.inputs if name not in seen.of_others} - {asset}:
-            found[name].add(asset)
-    return {name: sorted(assets) for name, assets in found.items()}
+            readers[name].add(asset)
+    return {name: sorted(assets) for name, assets in readers.items()}
 
 
 def _order(row: Observation) -> tuple[str, int]:
@@ -212,12 +212,12 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     """The next thing to do about a reason, and the command for it if there is one."""
     if usual_realm(core) == LOCAL_REALM:
         # Its rules are files of the project. Without them it has everything under observation.
-        said = "write rules for the project, and run it again to see what production would withhold"
-        return said, "comity policy template comity --dagster ."
+        advice = "write rules for the project, and run it again to see what production would withhold"
+        return advice, "comity policy template comity --dagster ."
     if seen.hint:
         return seen.hint, ""
     if seen.outcome in _PASSES:
-        if any(each.outcome not in _PASSES for each in newest[asset]):
+        if any(reason.outcome not in _PASSES for reason in newest[asset]):
             return "solve first what stops this asset; this restriction then remains", ""
         return _to_enforce(core, asset, seen, newest)
     if seen.cause.code == "input_without_lineage":
@@ -225,16 +225,16 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     need = next(iter(seen.needs), None)
     if need is not None and need.code == "approval":
         wanted = str(need.parameters.get("class", ""))
-        if not _is_held(core, wanted):
+        if not _class_has_holder(core, wanted):
             command = f"comity credential issue --subject SUBJECT --kind person --class {word(wanted)} --public FILE"
             return f"nobody can approve it yet: issue a credential with the class {wanted}", command
-        said, command = _to_enforce(core, asset, seen, newest)
-        return f"each run needs the approval of a holder of {wanted}: tell them, then {said}", command
+        advice, command = _to_enforce(core, asset, seen, newest)
+        return f"each run needs the approval of a holder of {wanted}: tell them, then {advice}", command
     term = need or seen.cause
     page = page_for(term.code, *(("need",) if need is not None else ("node", "cause")))
     if page is None:
-        said = f"change the rule {seen.cause.rule} of the policy, or what the step asks for"
-        return said, "comity coalition show --full"
+        advice = f"change the rule {seen.cause.rule} of the policy, or what the step asks for"
+        return advice, "comity coalition show --full"
     commands = completed(page.commands, term.parameters, {"assets": [{"asset": asset}]})
     return page.how, next(iter(commands), "")
 
@@ -246,16 +246,16 @@ def _to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> 
         return _to_adopt(core, lacking, seen)
     if first != asset:
         named = named_here(core, first)
-        if any(each.outcome not in _PASSES for each in newest.get(first, ())):
+        if any(reason.outcome not in _PASSES for reason in newest.get(first, ())):
             return f"solve first what this report says of {named}: {why}", ""
-        said = f"enforce {named} first: {why}"
+        advice = f"enforce {named} first: {why}"
     elif seen.outcome == "execute":
-        said = "enforce it: no rule is in the way"
+        advice = "enforce it: no rule is in the way"
     else:
-        said = "enforce it if that is right; if not, change " + (
+        advice = "enforce it if that is right; if not, change " + (
             f"the rule {seen.cause.rule}" if seen.cause.rule else "the policy"
         )
-    return said, f"comity observe end {word(named_here(core, first))}"
+    return advice, f"comity observe end {word(named_here(core, first))}"
 
 
 def _first(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
@@ -298,7 +298,7 @@ def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
     return next(lacking, "")
 
 
-def _is_held(core: CoalitionCore, name: str) -> bool:
+def _class_has_holder(core: CoalitionCore, name: str) -> bool:
     """Whether somebody has a credential in force with an authority class."""
     now = core.clock.now()
     held = (r.body for r in core.holdings.every(Credential))

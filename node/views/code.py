@@ -35,32 +35,32 @@ _Waiting: TypeAlias = tuple[VerifiedRecord[Intent], bytes, TermForm]
 
 def _assets(core: CoalitionCore, form: CodeForm, known: _Known) -> dict[str, str]:
     """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
-    found: dict[str, str] = {}
+    ids: dict[str, str] = {}
     for name in form.sources.assets:
         asset, pattern, *_ = (*name.split(" "), "")
-        asset = found[name] = asset_id(core, asset)
+        asset = ids[name] = asset_id(core, asset)
         domain, end = asset.partition("/")[0], f"/{asset.rpartition('/')[2]}"
         if "*" in pattern and asset not in known(domain):
             fitting = (
-                each for each in known(domain) if each.endswith(end) and pattern_matches(pattern, each)
+                full for full in known(domain) if full.endswith(end) and pattern_matches(pattern, full)
             )
-            found[name] = min(fitting, default=asset)
-    return found
+            ids[name] = min(fitting, default=asset)
+    return ids
 
 
-def _known(core: CoalitionCore, domain: str) -> set[str]:
+def _known_assets(core: CoalitionCore, domain: str) -> set[str]:
     """The assets of a domain that have a version or a recent request."""
     newest = core.store.of_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
-    asked = core.holdings.get_all((each.id for each in newest), Intent)
-    recent = {group.asset for each in asked for group in each.body.classes}
+    asked = core.holdings.get_all((record.id for record in newest), Intent)
+    recent = {group.asset for intent in asked for group in intent.body.classes}
     return recent.union(assets_below(core.store, domain, core.coalition))
 
 
 def keep_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     """Keep the lists of a checkout, and answer as `look_at_code` does."""
-    found = look_at_code(core, form)
-    keep_sources(core, form.sources, _assets(core, form, cache(partial(_known, core))))
-    return found
+    looks = look_at_code(core, form)
+    keep_sources(core, form.sources, _assets(core, form, cache(partial(_known_assets, core))))
+    return looks
 
 
 def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
@@ -69,7 +69,7 @@ def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     Raises:
         Refused: `form_invalid`, `not_found`, `governance_missing`.
     """
-    known = cache(partial(_known, core))
+    known = cache(partial(_known_assets, core))
     assets = _assets(core, form, known)
     digests, lists = form.sources.digests(assets), lists_given(form.sources)
     codes = [Code(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()]
@@ -85,7 +85,7 @@ def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
             f"the coalition {core.name} judges by an edition without reviews: run `comity coalition upgrade`"
         )
     lacking: dict[bytes, dict[str, list[_Waiting]]] = {}
-    return [_look(each, chain, form.claim, lacking, known) for each in codes]
+    return [_look(code, chain, form.claim, lacking, known) for code in codes]
 
 
 def _look(
@@ -94,11 +94,11 @@ def _look(
     """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
     core, asset = code.core, code.asset
     asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
-    for intent in core.holdings.get_all((each for each in asked if each not in lacking), Intent):
+    for intent in core.holdings.get_all((request for request in asked if request not in lacking), Intent):
         of_intent = lacking[intent.id] = {}
         for group, need in reviews_lacking(core, intent) if is_open(core, intent) else ():
             of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
-    waiting = [each for intent in asked for each in lacking.get(intent, {}).get(asset, ())]
+    waiting = [entry for intent in asked for entry in lacking.get(intent, {}).get(asset, ())]
     same = [
         (Code(core, asset, source, intent), need) for intent, source, need in waiting if source == code.source
     ]
@@ -108,13 +108,13 @@ def _look(
         # A review that does not help a preview still counts in the environments of its credential.
         realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
         if beyond := {
-            each for each in realms if each.startswith("preview/") and each not in chain.own.realms
+            realm for realm in realms if realm.startswith("preview/") and realm not in chain.own.realms
         }:
             note = f"the review will not count for the request in {min(beyond)}: the credential lacks that environment"
         meant = [
-            (each, need) for each, need in same if each.intent and each.intent.header.realm not in beyond
+            (other, need) for other, need in same if other.intent and other.intent.header.realm not in beyond
         ]
-        if meant and not any(each.helps(chain, wanted) for each, wanted in meant):
+        if meant and not any(other.helps(chain, wanted) for other, wanted in meant):
             asking, need = meant[0]
             problem = asking.problem(chain) or f"the request waits for {need.message}, and this is not one"
     if waiting and not same and code.intent is None:
@@ -126,8 +126,8 @@ def _look(
         )
     elif not asked and code.source is not None:
         end = f"/{asset.rpartition('/')[2]}"
-        whole = [each for each in known(asset.partition("/")[0]) if each.endswith(end) and each != asset]
-        if whole := [each for each in whole if lists_kept(core, each, code.source)]:
+        whole = [name for name in known(asset.partition("/")[0]) if name.endswith(end) and name != asset]
+        if whole := [name for name in whole if lists_kept(core, name, code.source)]:
             note = f"this node knows this code as that of {min(whole)}. A review of {asset} does not cover that asset"
     governance = governance_in(core)
     is_covered = governance.governs(asset) and core.holdings.epoch.writer_of(asset) is not None
@@ -143,4 +143,4 @@ def _look(
 
 def statements_listed(core: CoalitionCore) -> list[CodeStatement]:
     """The newest statements about code."""
-    return [statement_row(core, each) for each in statements_for(core, "", STATEMENTS_LISTED_MAX)]
+    return [statement_row(core, record) for record in statements_for(core, "", STATEMENTS_LISTED_MAX)]

@@ -35,7 +35,7 @@ def column_origins(
 ) -> list[ColumnOrigin]:
     """The classes of a column under a permit. The column has the spelling of records."""
     group = output.group
-    labels = _given(governance, group, column)
+    labels = _direct_labels(governance, group, column)
     if not group.columns or column in output.columns_kept():
         names = [column] if group.columns else [column, *stems(column)]
         labels.update(
@@ -43,7 +43,7 @@ def column_origins(
         )
     elif column in group.columns and not _is_listed(governance, group.asset, column):
         # The state of an output leaves out the declared columns that were dropped.
-        labels |= _of_inputs(core, governance, permitted_classes(intent, permit.claims), output, column)
+        labels |= _input_labels(core, governance, permitted_classes(intent, permit.claims), output, column)
     first = _first_columns(core, governance, group, column) if labels else {}
     return [
         {"data_class": name, "asset": asset, "column": column_as_written(first.get((name, asset), ""))}
@@ -68,11 +68,11 @@ def column_copies(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[C
 def _is_listed(governance: Governance, asset: str, column: str) -> bool:
     """Whether every policy that lists columns for the asset has this one. No class follows into it then."""
     rules = (bundle.rule_for(asset) for bundle in governance.bundles)
-    listed = [{each.name for each in rule.columns} if rule else set[str]() for rule in rules]
+    listed = [{entry.name for entry in rule.columns} if rule else set[str]() for rule in rules]
     return all(column in names for names in listed)
 
 
-def _given(governance: Governance, group: ItemClass, column: str) -> set[Label]:
+def _direct_labels(governance: Governance, group: ItemClass, column: str) -> set[Label]:
     """The classes that a policy or the definition gives to a column in this asset."""
     key = column_key(column)
     noted = {name for note in group.column_notes if column_key(note.name) == key for name in note.classes}
@@ -82,12 +82,12 @@ def _given(governance: Governance, group: ItemClass, column: str) -> set[Label]:
 
 def _sources(group: ItemClass, names: Iterable[str]) -> frozenset[str]:
     """The names that some columns of an output may have in its inputs."""
-    found = {each for name in names for each in (name, *stems(name))}
-    keys = set(map(column_key, found))
-    return frozenset(found).union(*(n.sources for n in group.column_notes if column_key(n.name) in keys))
+    variants = {variant for name in names for variant in (name, *stems(name))}
+    keys = set(map(column_key, variants))
+    return frozenset(variants).union(*(n.sources for n in group.column_notes if column_key(n.name) in keys))
 
 
-def _of_inputs(
+def _input_labels(
     core: CoalitionCore,
     governance: Governance,
     outputs: list[PermittedClass],
@@ -98,20 +98,20 @@ def _of_inputs(
     if governance.edition < Edition.THIRD:
         return set()
     states = [
-        *(made.header.governance for made in core.holdings.get_all(output.inputs(), Actuation)),
+        *(version.header.governance for version in core.holdings.get_all(output.inputs(), Actuation)),
         *(crossing.state for crossing in output.group.crossings),
-        *(each.claim.state for each in outputs if each.claim.index in output.group.parents),
+        *(parent.claim.state for parent in outputs if parent.claim.index in output.group.parents),
     ]
     names = _sources(output.group, [column])
-    found = (labels_of(governance, each, names) for each in {s.column_classes for s in states if s})
-    return {label for by_name in found for labels in by_name.values() for label in labels}
+    labelled = (labels_of(governance, keys, names) for keys in {s.column_classes for s in states if s})
+    return {label for by_name in labelled for labels in by_name.values() for label in labels}
 
 
 def _first_columns(
     core: CoalitionCore, governance: Governance, group: ItemClass, column: str
 ) -> dict[Label, str]:
     """The column in which each class was given, as far as this node holds the versions in between."""
-    found = dict.fromkeys(_given(governance, group, column), column)
+    first = dict.fromkeys(_direct_labels(governance, group, column), column)
     names = _sources(group, [column])
     todo = deque((version, names) for version in sorted(group.all_inputs()))
     seen = set(todo)
@@ -119,16 +119,16 @@ def _first_columns(
         if not todo:
             break
         version, names = todo.popleft()
-        made = core.holdings.get(version, Actuation)
-        read = read_version(made.body, core.holdings.get) if made is not None else None
-        if made is None or read is None:
+        record = core.holdings.get(version, Actuation)
+        read = read_version(record.body, core.holdings.get) if record is not None else None
+        if record is None or read is None:
             continue
-        has = {column_key(name): name for name in made.body.content.columns}
+        has = {column_key(name): name for name in record.body.content.columns}
         here = sorted({has.get(key, name) for name in names if (key := column_key(name)) in has or not has})
         for name in here:
-            found = dict.fromkeys(_given(governance, read.group, name), name) | found
+            first = dict.fromkeys(_direct_labels(governance, read.group, name), name) | first
         above = _sources(read.group, here)
-        new = [(each, above) for each in made.body.inputs if above and (each, above) not in seen]
+        new = [(source, above) for source in record.body.inputs if above and (source, above) not in seen]
         seen.update(new)
         todo.extend(new)
-    return found
+    return first

@@ -39,61 +39,61 @@ class ConnectionView:
         known = core.coalitions.addresses.get(core.coalition, {})
         self.addresses = {member: known.get(member, ()) for member in self._members}
         nodes = sorted(seen.items(), key=lambda item: (item[1].connected, not item[1].relay))
-        self.met = {member_of(n): each for n, each in nodes if each.since and member_of(n) in self._members}
+        self.met = {member_of(n): peer for n, peer in nodes if peer.since and member_of(n) in self._members}
         self.published = with_address(self.addresses) or {m for m, some in self.addresses.items() if some}
-        direct = {member: each.dialled for member, each in self.met.items() if not each.relay}
+        direct = {member: peer.dialled for member, peer in self.met.items() if not peer.relay}
         self.dialable = set(self.published) - (self.met.keys() - direct.keys())
         if len(direct) < len(self.met) and all(direct.values()):
             # No member has dialled this node, although one needs a relay to reach it.
             self.dialable.discard(self._own)
         self.dialable |= {m for m, dialled in direct.items() if dialled or self._own not in self.dialable}
-        versions = [(member_of(node), said) for node, said in core.node_versions.items()]
-        self.earlier = {m for m, _ in versions} - {m for m, said in versions if said not in WITHOUT_RELAY}
+        versions = [(member_of(node), text) for node, text in core.node_versions.items()]
+        self.earlier = {m for m, _ in versions} - {m for m, text in versions if text not in WITHOUT_RELAY}
         self._always = meeting(self._members, self.dialable, self.earlier)
-        self._connected = {member: each.since for member, each in self.met.items() if each.connected}
+        self._connected = {member: peer.since for member, peer in self.met.items() if peer.connected}
         self._away = self.dialable - {self._own, *self._connected}
 
     def relay_of(self, member: str) -> str:
         """The member through which this node reaches another one now; empty if there is none."""
-        each = self.met.get(member)
-        return member_of(each.relay) if each is not None and each.connected and each.relay else ""
+        peer = self.met.get(member)
+        return member_of(peer.relay) if peer is not None and peer.connected and peer.relay else ""
 
     def now(self) -> tuple[MemberConnectivity, list[str]]:
         """Who meets while the members that this node does not reach stay away, and the same in sentences."""
-        found = meeting(self._members - self._away, self.dialable, self.earlier)
-        said = [self._why_apart()] if self._always.apart else []
-        if found.apart != self._always.apart:
-            said.append(f"{found.pairs()} without {listed(self._away)}, which this node does not reach")
-        if found.depends_on not in self.published:
-            found = MemberConnectivity(found.apart)
+        mesh = meeting(self._members - self._away, self.dialable, self.earlier)
+        lines = [self._why_apart()] if self._always.apart else []
+        if mesh.apart != self._always.apart:
+            lines.append(f"{mesh.pairs()} without {listed(self._away)}, which this node does not reach")
+        if mesh.depends_on not in self.published:
+            mesh = MemberConnectivity(mesh.apart)
         elif self._connected:
-            said.append(
-                f"every decision depends on {found.depends_on}: the other members meet only through it"
+            lines.append(
+                f"every decision depends on {mesh.depends_on}: the other members meet only through it"
             )
-        named = {member for pair in found.apart if self._own in pair for member in pair}
+        named = {member for pair in mesh.apart if self._own in pair for member in pair}
         missing = self._members - self.dialable - self._connected.keys() - named - {self._own}
         if missing and self._own not in self.dialable and self._connected:
-            said.append(
+            lines.append(
                 f"no relay connects this node with {listed(missing)}. A node there is down, reaches no relay, or runs"
                 " a version of Comity that knows no relay"
             )
         blocked = (self.published & with_address(self.addresses)) - self.dialable
-        said += [
+        lines += [
             f"{member} has the address {', '.join(self.addresses[member])}, but a connection with it needed a relay."
             " If that lasts, check its firewall"
             for member in sorted(blocked)
         ]
         if len(self._members) > 1 and not self.met and self.published:
             if not with_address(self.addresses):
-                said.append(
+                lines.append(
                     f"all addresses are loopback. For members on other machines, one runs `{ADD_ADDRESS}`"
                 )
             elif self.published == {self._own}:
                 own = ", ".join(self.addresses[self._own])
-                said.append(
+                lines.append(
                     f"no member has dialled this node yet. If their nodes run, check that they can reach {own}"
                 )
-        return found, said
+        return mesh, lines
 
     def undecidable(self) -> str:
         """Say why too few members can vote, although their nodes may run; otherwise return nothing.
@@ -105,7 +105,7 @@ class ConnectionView:
         rule = f"A node votes only after it has met a quorum of {epoch.quorum} members, with itself"
         missed = Counter(member for pair in self._always.apart for member in pair)
         if lonely := [member for member in missed if count - missed[member] < epoch.quorum]:
-            moved = (each.header.at for each in core.holdings.every(Address) if each.member in lonely)
+            moved = (record.header.at for record in core.holdings.every(Address) if record.member in lonely)
             since = max([epoch.body.started, *moved])
             if count - sum(not self._has_voted(member, since) for member in lonely) < epoch.quorum:
                 return f"{self._why_apart()}. {rule}"
@@ -119,16 +119,16 @@ class ConnectionView:
         return ""
 
     def _why_apart(self) -> str:
-        said = f"{self._always.pairs()}, because this node knows no working address of them"
+        reason = f"{self._always.pairs()}, because this node knows no working address of them"
         if not self.dialable:
-            return f"{said}. One member has to stop its node, and run `{ADD_ADDRESS}`"
+            return f"{reason}. One member has to stop its node, and run `{ADD_ADDRESS}`"
         needed = (
             self.dialable
             if self.dialable <= self.earlier
             else set[str]().union(*self._always.apart) & self.earlier
         )
         return (
-            f"{said}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
+            f"{reason}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
             " give all but one member an address"
         )
 
@@ -138,7 +138,7 @@ class ConnectionView:
 
     def _still_starting(self) -> tuple[int, list[str]]:
         """The time of the newest held request, and the members that were connected long before it and not ready."""
-        held = (each for each in self._core.requester.under_way() if each.standing == "held")
+        held = (tracked for tracked in self._core.requester.under_way() if tracked.standing == "held")
         newest = max(held, key=lambda tracked: tracked.asked_at, default=None)
         if newest is None:
             return 0, []

@@ -29,7 +29,7 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
     ends: dict[str, int] = dict.fromkeys(SUBJECT_KINDS, 0)
     for record in core.holdings.every(Credential):
         body = record.body
-        if record.member != core.identity.member or record.id in replaced or not _is_to_be_known(body, now):
+        if record.member != core.identity.member or record.id in replaced or not _needs_notice(body, now):
             continue
         if credential_state(core, record, replaced, now)["state"] != "in force":
             continue
@@ -37,7 +37,7 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
     return ends
 
 
-def _is_to_be_known(body: Credential, now: int) -> bool:
+def _needs_notice(body: Credential, now: int) -> bool:
     """Whether anybody has to know of the end yet. For a short-lived credential this begins late."""
     life = body.not_after - body.not_before
     return life >= MADE_TO_END_S and (

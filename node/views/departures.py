@@ -38,15 +38,15 @@ def departure(core: CoalitionCore, member: str) -> Departure:
     written = {name for namespace in namespaces for name in assets_below(core.store, namespace, coalition)}
     own = core.identity.member
     # A member that leaves has a say over data of the others. If another member leaves, this organization's data count.
-    concerned = [each for each in epoch.members.values() if (each.id == own) is not (member == own)]
+    concerned = [writer for writer in epoch.members.values() if (writer.id == own) is not (member == own)]
     kept = [
         head
-        for each in concerned
-        for namespace in each.namespaces
+        for writer in concerned
+        for namespace in writer.namespaces
         for heads in heads_by_asset(core.store, namespace, coalition)
         for head in heads
     ]
-    owned = {r.id for r in _read(core, (head.actuation for head in kept)) if _has_say(member, r)}
+    owned = {r.id for r in _read(core, (head.actuation for head in kept)) if _is_owner(member, r)}
     shared = sorted({head.asset for head in kept if head.actuation in owned})
     return {
         "member": member,
@@ -57,7 +57,7 @@ def departure(core: CoalitionCore, member: str) -> Departure:
             (row["member"], row["state"]) == (member, "in force") for row in credentials(core)
         ),
         "intents": sum(
-            any(_has_say(member, r) for r in _read(core, tracked.intent.body.inputs()))
+            any(_is_owner(member, r) for r in _read(core, tracked.intent.body.inputs()))
             for tracked in core.requester.under_way()
         ),
     }
@@ -70,7 +70,7 @@ def _read(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
         yield from core.store.get(portion)
 
 
-def _has_say(member: str, version: SignedRecord) -> bool:
+def _is_owner(member: str, version: SignedRecord) -> bool:
     """Whether a member is an owner of the data in a version."""
     state = version.header.governance
     return state is not None and member in state.owners

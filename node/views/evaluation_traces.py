@@ -136,11 +136,11 @@ def missing_for(core: CoalitionCore, named: bytes) -> tuple[bytes, ...]:
         wanted: set[bytes] = {named}
     else:
         try:
-            found = round_of(core, named)
+            voting = round_of(core, named)
         except Refused:
             return ()
-        wanted = set(found.lost)
-        for group in found.groups:
+        wanted = set(voting.lost)
+        for group in voting.groups:
             vote = core.holdings.get(group[0], Vote)
             wanted |= set(missing_behind(core, vote)) if vote is not None else set()
     return tuple(sorted(i for i in wanted if not core.store.holds([i])))[:MISSING_NAMED_MAX]
@@ -174,11 +174,11 @@ def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
         "computed": False,
         "problem": None,
         "missing": [],
-        "votes": [_voted(vote, None) for vote in signed],
+        "votes": [_vote_comparison(vote, None) for vote in signed],
     }
     missing = missing_behind(core, first)
     if missing:
-        shown["missing"] = [_gone(core, i) for i in missing[:MISSING_NAMED_MAX]]
+        shown["missing"] = [_missing_record(core, i) for i in missing[:MISSING_NAMED_MAX]]
         shown["problem"] = _problem("records_missing", f"records that it rests on: {len(missing)}")
         return shown
     case = case_behind(core, first)
@@ -189,7 +189,7 @@ def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
     if isinstance(judged, Fault):
         shown["problem"] = _problem(judged.code, judged.detail)
         return shown
-    shown["votes"] = [_voted(vote, differences(case, judged, vote)) for vote in signed]
+    shown["votes"] = [_vote_comparison(vote, differences(case, judged, vote)) for vote in signed]
     return {**shown, "computed": True, **_working(core, case, judged)}
 
 
@@ -197,11 +197,11 @@ def _problem(code: str, detail: str) -> WorkingProblem:
     return {"code": code, "message": detail}
 
 
-def _gone(core: CoalitionCore, record_id: bytes) -> MissingRecord:
+def _missing_record(core: CoalitionCore, record_id: bytes) -> MissingRecord:
     return {"record": record_id.hex(), "why": "erased" if core.store.holds([record_id]) else "not_held"}
 
 
-def _voted(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteComparison:
+def _vote_comparison(vote: VoteRecord, differs: tuple[str, ...] | None) -> VoteComparison:
     """A vote, and whether it equals the computed one to the byte; None if none could be computed."""
     return {
         "vote": vote.id.hex(),
@@ -249,8 +249,8 @@ def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWork
         "approvals": _approvals(case, counted),
         "adverse": _adverse(case, adverse),
         "classes": [
-            _class(core, case, counted, group, said.outcome, working, before if adverse.counts() else None)
-            for group, said, working, before in zip(
+            _class(core, case, counted, group, voted.outcome, working, before if adverse.counts() else None)
+            for group, voted, working, before in zip(
                 case.intent.body.classes, body.judgements, judged.working.classes, without, strict=True
             )
         ],
@@ -272,7 +272,7 @@ def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: AdverseE
             _link(link, adverse.struck) for link in links_from(case.intent.body.credential, case.relied.get)
         ],
         "ticket": _ticket(asked) if isinstance(asked, VerifiedRecord) else None,
-        "problem": _found(problem) if problem is not None else None,
+        "problem": _finding_term(problem) if problem is not None else None,
     }
 
 
@@ -300,18 +300,18 @@ def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence
     appraisal, spliced = appraise(
         case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
     )
-    found = only(Attestation, map(counted.get, sorted(counted)))
+    attestations = only(Attestation, map(counted.get, sorted(counted)))
     return {
         "attestations": [
-            {"attestation": each.id.hex(), "member": each.member, "type": each.body.type}
-            | plain(each.body.context)
-            for each in found
+            {"attestation": record.id.hex(), "member": record.member, "type": record.body.type}
+            | plain(record.body.context)
+            for record in attestations
         ],
         "tier": appraisal.tier,
         "executables": appraisal.executables,
         "freshness": appraisal.freshness,
         "lines": lines_shown(appraisal),
-        "problem": _found(spliced) if spliced is not None else None,
+        "problem": _finding_term(spliced) if spliced is not None else None,
     }
 
 
@@ -321,20 +321,20 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
     if isinstance(chain, Finding):
         return []
-    given = {i: r for i, r in counted.items() if _is_approval(r)}
-    others = {i: r for i, r in counted.items() if i not in given}
+    approvals = {i: r for i, r in counted.items() if _is_approval(r)}
+    others = {i: r for i, r in counted.items() if i not in approvals}
     rows: list[WorkingApproval] = []
-    for record_id in sorted(given):
-        one = {**others, record_id: given[record_id]}
-        classes, notes = approvals_for(case.intent, chain, one, governance.epoch, governance.taxonomy, t)
-        said = [str(note.cause.parameters.get("reason", "")) for note in notes]
+    for record_id in sorted(approvals):
+        alone = {**others, record_id: approvals[record_id]}
+        classes, notes = approvals_for(case.intent, chain, alone, governance.epoch, governance.taxonomy, t)
+        reasons = [str(note.cause.parameters.get("reason", "")) for note in notes]
         rows.append(
             {
                 "approval": record_id.hex(),
-                "member": given[record_id].member,
-                "credential": (given[record_id].authority or b"").hex(),
+                "member": approvals[record_id].member,
+                "credential": (approvals[record_id].authority or b"").hex(),
                 "counts": not notes,
-                "because": said[0] if said else "",
+                "because": reasons[0] if reasons else "",
                 "classes": sorted(classes),
             }
         )
@@ -364,7 +364,7 @@ def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
     }
 
 
-def _found(finding: Finding) -> ReasonedTerm:
+def _finding_term(finding: Finding) -> ReasonedTerm:
     return {
         **plain_term(cause_form(finding.cause)),
         "mode": str(finding.mode),
@@ -402,7 +402,7 @@ def _class(
         "statements": [
             statement_row(core, r) for r in only(Observation, map(counted.get, working.statements))
         ],
-        "policies": [_policy(core, case, counted, said, group) for said in working.bundles],
+        "policies": [_policy(core, case, counted, bundle, group) for bundle in working.bundles],
         "inputs": [_input(case, counted, i) for i in _inputs_of(group)],
         "transitions": _transitions(case, counted, group),
         "live": list(working.judgement.live),
@@ -426,7 +426,7 @@ def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
         "columns": columns_within(outcome.extent, group.columns),
         "causes": [plain_term(cause_form(cause)) for cause in outcome.causes],
         "needs": [plain_term(need_form(need)) for need in outcome.needs],
-        "obligations": [plain_term(obligation_form(each)) for each in outcome.obligations],
+        "obligations": [plain_term(obligation_form(term)) for term in outcome.obligations],
     }
 
 
@@ -454,16 +454,16 @@ def _policy(
 def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClass) -> list[AppliedTransition]:
     """Statements by which owners release the output, or allow a lower trust tier for it."""
     intent, t = case.intent, case.ask.body.t
-    found = transitions_for(group.asset, intent.body.purpose, counted, case.governance.epoch, t)
+    transitions = transitions_for(group.asset, intent.body.purpose, counted, case.governance.epoch, t)
     return [
         {
-            "transition": each.id.hex(),
-            "member": each.member,
-            "type": each.body.type,
-            "tier_to": each.body.tier_to,
-            "not_after": each.body.not_after,
+            "transition": record.id.hex(),
+            "member": record.member,
+            "type": record.body.type,
+            "tier_to": record.body.tier_to,
+            "not_after": record.body.not_after,
         }
-        for each in found
+        for record in transitions
     ]
 
 
@@ -473,17 +473,17 @@ def _inputs_of(group: ItemClass) -> list[bytes]:
 
 def _input(case: Case, counted: Mapping[bytes, AnyRecord], actuation_id: bytes) -> JudgedInput:
     """One input with its governance state, or why its lineage is not sound."""
-    found = read_input(actuation_id, Certificates(counted), case.governance.epochs, case.governance.edition)
-    if isinstance(found, Finding):
-        return {"actuation": actuation_id.hex(), "problem": _found(found)}
-    made = found.actuation
+    source = read_input(actuation_id, Certificates(counted), case.governance.epochs, case.governance.edition)
+    if isinstance(source, Finding):
+        return {"actuation": actuation_id.hex(), "problem": _finding_term(source)}
+    version = source.actuation
     return {
         "actuation": actuation_id.hex(),
-        "asset": made.body.asset,
-        "partition": made.body.partition,
-        "generation": made.body.generation,
-        "member": made.member,
-        "permit": made.body.permit.hex(),
-        "state": plain(found.state),
+        "asset": version.body.asset,
+        "partition": version.body.partition,
+        "generation": version.body.generation,
+        "member": version.member,
+        "permit": version.body.permit.hex(),
+        "state": plain(source.state),
         "problem": None,
     }

@@ -27,39 +27,39 @@ def indexed_page(core: CoalitionCore, asset: str, after: int) -> IndexedPage:
     versions: list[IndexedVersion] = []
     rows = core.store.versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:
-        made = core.holdings.get(row.id, Actuation) if row.member == core.identity.member else None
-        if made is not None and wanted in ("", made.body.asset):
-            versions.append(_version(core, made))
+        version = core.holdings.get(row.id, Actuation) if row.member == core.identity.member else None
+        if version is not None and wanted in ("", version.body.asset):
+            versions.append(_version(core, version))
             inputs += len(versions[-1]["inputs"])
         if inputs > PAGE_INPUTS:
             return {"versions": versions, "next": row.place}
     return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
 
 
-def _version(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> IndexedVersion:
-    body = made.body
+def _version(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> IndexedVersion:
+    body = version.body
     asked = core.holdings.get(body.intent, Intent)
     intent = asked.body if asked is not None else None
-    crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, made))
+    crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
     return {
-        **_named(made.id, made),
-        "at": made.header.at,
-        "realm": made.header.realm,
-        "state": _state(core, made),
-        "purpose": made.header.governance.purpose if made.header.governance is not None else "",
+        **_version_name(version.id, version),
+        "at": version.header.at,
+        "realm": version.header.realm,
+        "state": _state(core, version),
+        "purpose": version.header.governance.purpose if version.header.governance is not None else "",
         "requester": intent.requester if intent is not None else "",
         "code": intent.code.digest.hex() if intent is not None else "",
         "permit": body.permit.hex(),
         "inputs": [
-            *(_named(each, core.holdings.get(each, Actuation)) for each in body.inputs),
-            *(_named(each.id, each) for found in crossed for _, each in found),
+            *(_version_name(source, core.holdings.get(source, Actuation)) for source in body.inputs),
+            *(_version_name(source.id, source) for records in crossed for _, source in records),
         ],
         "index": (body.subjects or b"").hex(),
     }
 
 
-def _named(actuation: bytes, made: VerifiedRecord[Actuation] | None) -> DecisionInput:
-    body = made.body if made is not None else None
+def _version_name(actuation: bytes, version: VerifiedRecord[Actuation] | None) -> DecisionInput:
+    body = version.body if version is not None else None
     return {
         "actuation": actuation.hex(),
         "asset": body.asset if body else "",
@@ -70,9 +70,9 @@ def _named(actuation: bytes, made: VerifiedRecord[Actuation] | None) -> Decision
 
 
 def _state(
-    core: CoalitionCore, made: VerifiedRecord[Actuation]
+    core: CoalitionCore, version: VerifiedRecord[Actuation]
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
-    if outcomes := taken_back(core.holdings, made):
+    if outcomes := taken_back(core.holdings, version):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"
-    heads = own_heads(core, made.body.asset, made.body.partition, made.header.realm)
-    return "current" if any(head.actuation == made.id for head in heads) else "replaced"
+    heads = own_heads(core, version.body.asset, version.body.partition, version.header.realm)
+    return "current" if any(head.actuation == version.id for head in heads) else "replaced"

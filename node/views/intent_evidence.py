@@ -35,26 +35,28 @@ def evidence_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[
     ask = holdings.get(decision.body.ask, Ask) if is_decided and decision is not None else None
     governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
     named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
-    relied: dict[bytes, AnyRecord] = {each.id: each for each in named if each is not None}
-    given = [r for r in only(Attestation, relied.values()) if r.member == intent.member]
-    if not given or governance is None:
+    relied: dict[bytes, AnyRecord] = {record.id: record for record in named if record is not None}
+    attestations = [r for r in only(Attestation, relied.values()) if r.member == intent.member]
+    if not attestations or governance is None:
         return []
-    newest = max(given, key=lambda attestation: attestation.header.at)
+    newest = max(attestations, key=lambda attestation: attestation.header.at)
     if ask is not None:
         t = ask.body.t
     else:
         # An intent that this node pursues is appraised as its next ask would be.
         t = core.clock.now() if tracked is not None else newest.header.at
         relied = gather(intent, holdings, t, (newest,)).named
-    found, _ = appraise(intent, relied, governance.epoch, t, governance.edition)
+    rating, _ = appraise(intent, relied, governance.epoch, t, governance.edition)
     shown = {
         "type": newest.body.type,
         **plain(newest.body.context),
-        "tier": found.tier,
+        "tier": rating.tier,
         "publishers": list(governance.epoch.body.publishers),
-        "freshness": found.freshness,
-        "lines": lines_shown(found),
-        "machine": {"platform": found.platform.hex(), "firmware": found.firmware} if found.platform else None,
+        "freshness": rating.freshness,
+        "lines": lines_shown(rating),
+        "machine": {"platform": rating.platform.hex(), "firmware": rating.firmware}
+        if rating.platform
+        else None,
     }
     return [shown | _recognised(core, newest.body)]
 
@@ -68,10 +70,10 @@ def _recognised(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
         and not state_of(core, record)
         and (record.body.not_after == 0 or now < record.body.not_after)
     ]
-    said = {
-        "code_recognised": any(evidence.context.code in each.code for each in known),
+    recognised = {
+        "code_recognised": any(evidence.context.code in values.code for values in known),
         "distributions_recognised": any(
-            evidence.context.distributions in each.distributions for each in known
+            evidence.context.distributions in values.distributions for values in known
         ),
     }
-    return said if publishers else {}
+    return recognised if publishers else {}

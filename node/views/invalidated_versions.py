@@ -63,26 +63,26 @@ def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
     """The own versions that were taken back, then those that are marked or out of date, the newest first."""
     held, member = core.holdings, core.identity.member
     back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
-    found: dict[bytes, WrongVersion] = {}
+    wrong: dict[bytes, WrongVersion] = {}
     for record in newest_of_each(back, LOOKED_AT_MAX):
         state: WrongState = "rolled_back" if record.header.outcome == "rolled_back" else "quarantined"
         for version in record.header.subject:
-            found[version] = WrongVersion(version, state, _is_newest(core, record, version))
+            wrong[version] = WrongVersion(version, state, _is_newest(core, record, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
     old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
     for mark in (*_looked_at(core, marks), *_looked_at(core, old)):
         for version in mark.header.subject:
-            made = core.holdings.get(version, Actuation) if version not in found else None
-            if made is None or made.member != member:
+            own_version = core.holdings.get(version, Actuation) if version not in wrong else None
+            if own_version is None or own_version.member != member:
                 continue
-            if is_answer(made.body.asset):
+            if is_answer(own_version.body.asset):
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
-            weighed = against(core.holdings, made, core.clock.now())
+            weighed = against(core.holdings, own_version, core.clock.now())
             if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
                 state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
-                found[version] = WrongVersion(version, state, _is_newest(core, made, version))
-    return list(found.values())
+                wrong[version] = WrongVersion(version, state, _is_newest(core, own_version, version))
+    return list(wrong.values())
 
 
 def _looked_at(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
@@ -109,47 +109,49 @@ def _is_newest(core: CoalitionCore, record: VerifiedRecord[Actuation], version: 
     return newest is not None and newest.actuation == version
 
 
-def wrong_version(core: CoalitionCore, made: AnyRecord) -> WrongVersionDetails | None:
+def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetails | None:
     """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
-    if not is_a(made, Actuation) or made.header.outcome != "promoted":
+    if not is_a(version, Actuation) or version.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
         return None
-    if not core.holdings.adverse_about({made.id}):
+    if not core.holdings.adverse_about({version.id}):
         return None
-    said = [r for r in said_of(core, made.id)["said"] if r["counts"] and r["kind"] != "actuation"]
-    states = taken_back(core.holdings, made)
-    failed = [row for row in said if row["claim"] != ANCESTOR_FAILED]
-    if not states and not said:
+    reports = [r for r in said_of(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"]
+    states = taken_back(core.holdings, version)
+    failed = [row for row in reports if row["claim"] != ANCESTOR_FAILED]
+    if not states and not reports:
         return None
-    is_old = out_of_date(core.holdings, made.id, core.clock.now())
-    state = cast("WrongState", min(states)) if states else "barred" if _is_barred(core, made.id) else "marked"
-    told = failed or [row for row in said if row["cause"]] or said
-    back = [r.header.at for r in core.holdings.adverse_about({made.id}) if r.header.kind == "actuation"]
-    stands = _in_its_place(core, made)
+    is_old = out_of_date(core.holdings, version.id, core.clock.now())
+    state = (
+        cast("WrongState", min(states)) if states else "barred" if _is_barred(core, version.id) else "marked"
+    )
+    causes = failed or [row for row in reports if row["cause"]] or reports
+    back = [r.header.at for r in core.holdings.adverse_about({version.id}) if r.header.kind == "actuation"]
+    stands = _replacement(core, version)
     return {
-        "actuation": made.id.hex(),
-        "asset": made.body.asset,
-        "partition": made.body.partition,
-        "generation": made.body.generation,
-        "member": made.member,
+        "actuation": version.id.hex(),
+        "asset": version.body.asset,
+        "partition": version.body.partition,
+        "generation": version.body.generation,
+        "member": version.member,
         "state": state,
-        "at": max([*(row["at"] for row in told), *back]),
-        "causes": [plain_term(_cause(core, made, row)) for row in told],
+        "at": max([*(row["at"] for row in causes), *back]),
+        "causes": [plain_term(_report_cause(core, version, row)) for row in causes],
         "stands": stands,
-        "message": _message(made, state, stands),
-        "deed": _deed(core, made, state, stands, is_old=is_old),
+        "message": _message(version, state, stands),
+        "deed": _advice(core, version, state, stands, is_old=is_old),
         "commands": [
-            f"comity verification list {made.id.hex()[:16]}",
-            f"comity lineage show {made.id.hex()[:16]}",
+            f"comity verification list {version.id.hex()[:16]}",
+            f"comity lineage show {version.id.hex()[:16]}",
         ],
     }
 
 
-def _in_its_place(core: CoalitionCore, made: VersionRecord) -> StandingVersion | None:
+def _replacement(core: CoalitionCore, version: VersionRecord) -> StandingVersion | None:
     """The version that is used instead; None if there is none."""
-    body = made.body
-    for head in standing_heads(core, body.asset, body.partition, made.header.realm):
-        if head.actuation != made.id and not _is_barred(core, head.actuation):
+    body = version.body
+    for head in standing_heads(core, body.asset, body.partition, version.header.realm):
+        if head.actuation != version.id and not _is_barred(core, head.actuation):
             return {"actuation": head.actuation.hex(), "generation": head.generation}
     return None
 
@@ -159,22 +161,24 @@ def _is_barred(core: CoalitionCore, version: bytes) -> bool:
     if not core.holdings.adverse_about({version}):
         return False
     versions = core.holdings.get_all([version], Actuation)
-    return any(cause.code != OUT for made in versions for cause in why_not_read(core, made))
+    return any(cause.code != OUT for record in versions for cause in why_not_read(core, record))
 
 
-def _cause(core: CoalitionCore, made: VersionRecord, row: VersionReport) -> TermForm:
+def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> TermForm:
     """One report as a sentence."""
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
     member = row["member"]
     if record is not None and says_out_of_date(record.body):
         named = str(parameters.get("input", ""))
-        why = f"it was made from {_input_named(core, made, named)}" if named else "a list has changed since"
+        why = (
+            f"it was made from {_input_named(core, version, named)}" if named else "a list has changed since"
+        )
         return TermForm(
             OUT_OF_DATE, {"member": member}, message=f"{member} reports that it is out of date: {why}"
         )
     if row["claim"] == ANCESTOR_FAILED:
-        source = _input_named(core, made, str(parameters.get("input", "")))
+        source = _input_named(core, version, str(parameters.get("input", "")))
         return TermForm(
             "input_marked",
             {"member": member, "input": source},
@@ -199,53 +203,55 @@ def _cause(core: CoalitionCore, made: VersionRecord, row: VersionReport) -> Term
     )
 
 
-def _input_named(core: CoalitionCore, made: VersionRecord, beginning: str) -> str:
+def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
-    named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
+    named = next((i for i in version.body.inputs if beginning and short(i) == beginning), None)
     source = core.holdings.get(named, Actuation)
     if source is None:
         inside = next(
-            (slot[1] for origin, slot in crossed_into(core, made) if short(origin) == beginning), ""
+            (slot[1] for origin, slot in crossed_into(core, version) if short(origin) == beginning), ""
         )
-        intent = core.holdings.get(made.body.intent, Intent)
-        crossings = (each for group in intent.body.classes for each in group.crossings) if intent else ()
-        crossing = next((each for each in crossings if short(each.origin) == beginning), None)
+        intent = core.holdings.get(version.body.intent, Intent)
+        crossings = (entry for group in intent.body.classes for entry in group.crossings) if intent else ()
+        crossing = next((entry for entry in crossings if short(entry.origin) == beginning), None)
         if inside or crossing is None:
             return inside or beginning or "something"
         return (
-            f"data that {made.member} has carried" if crossing.vouched else f"internal data of {made.member}"
+            f"data that {version.member} has carried"
+            if crossing.vouched
+            else f"internal data of {version.member}"
         )
     body = source.body
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 
 
-def _message(made: VersionRecord, state: WrongState, stands: StandingVersion | None) -> str:
+def _message(version: VersionRecord, state: WrongState, stands: StandingVersion | None) -> str:
     instead = f"; generation {stands['generation']} is used instead" if stands is not None else ""
     match state:
         case "rolled_back":
-            return f"{made.member} rolled it back{instead}"
+            return f"{version.member} rolled it back{instead}"
         case "quarantined":
-            return f"{made.member} has quarantined it, and nobody may use it{instead}"
+            return f"{version.member} has quarantined it, and nobody may use it{instead}"
         case "barred":
             return f"nobody may use it{instead}"
         case "marked":
             return f"it may be used if the rules allow tainted data{instead}"
 
 
-def _deed(
+def _advice(
     core: CoalitionCore,
-    made: VersionRecord,
+    version: VersionRecord,
     state: WrongState,
     stands: StandingVersion | None,
     *,
     is_old: bool,
 ) -> str:
-    if stands is not None and stands["generation"] > made.body.generation:
+    if stands is not None and stands["generation"] > version.body.generation:
         return "A newer version replaces it. Nothing is left to do."
-    if is_for_questions(made.body.asset):
-        return f"{asking_again(made.body.asset)}."
-    if made.member != core.identity.member:
-        return f"Wait until {made.member} has materialized it again. Then run the steps that read it here."
+    if is_for_questions(version.body.asset):
+        return f"{asking_again(version.body.asset)}."
+    if version.member != core.identity.member:
+        return f"Wait until {version.member} has materialized it again. Then run the steps that read it here."
     if is_old:
         return "Materialize it again, after those of its inputs that are out of date."
     if state == "marked":

@@ -20,28 +20,28 @@ class KeyHolders:
         self._writers: dict[bytes, str] = {}
         self._rows: dict[tuple[str, str, str], tuple[KeyHolder, set[bytes]]] = {}
 
-    def add_version(self, row: FiledRecord, made: Actuation, who: str) -> None:
+    def add_version(self, row: FiledRecord, version: Actuation, who: str) -> None:
         """Read a version that is asked about. The step that wrote it sealed had its key."""
         self._writers[row.id] = row.member
-        if made.seal:
+        if version.seal:
             self._count(who, "write", "", row.at, [row.id])
 
     def add_giving(self, row: FiledRecord) -> None:
         """Read a record of keys. Only the writer of a version can know who got its key."""
-        if row.kind == "share_release" and (given := row.read(ShareRelease)) is not None:
-            versions = [each for each in given.versions if self._writers.get(each) == row.member]
-            self._count(given.to or "", given.role or "permit", given.worker, row.at, versions)
+        if row.kind == "share_release" and (grant := row.read(ShareRelease)) is not None:
+            versions = [version for version in grant.versions if self._writers.get(version) == row.member]
+            self._count(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
 
     def _count(self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]) -> None:
         if not versions or not self._in_period(at):
             return
         new: KeyHolder = {"who": who, "role": role, "worker": worker, "versions": 0, "first": at, "last": at}
-        found, held = self._rows.setdefault((who, role, worker), (new, set()))
+        holder, held = self._rows.setdefault((who, role, worker), (new, set()))
         held.update(versions)
-        found["versions"], found["first"], found["last"] = (
+        holder["versions"], holder["first"], holder["last"] = (
             len(held),
-            min(found["first"], at),
-            max(found["last"], at),
+            min(holder["first"], at),
+            max(holder["last"], at),
         )
 
     def listed(self) -> list[KeyHolder]:

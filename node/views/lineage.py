@@ -65,13 +65,13 @@ def partitions(core: CoalitionCore, slots: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for slot in slots:
-        made = core.holdings.get(slot.actuation, Actuation)
+        version = core.holdings.get(slot.actuation, Actuation)
         rows.append(
             {
                 "partition": slot.partition,
                 "actuation": slot.actuation.hex(),
                 "generation": slot.generation,
-                "made_at": made.header.at if made is not None else 0,
+                "made_at": version.header.at if version is not None else 0,
             }
         )
     return {"asset": slots[0].asset, "partitions": rows}
@@ -118,16 +118,18 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
     missing: list[str] = []
     cores = {target: core}
     for wanted in (queue := [target]):
-        made = cores[wanted].holdings.get(wanted, Actuation)
-        if made is None:
+        version = cores[wanted].holdings.get(wanted, Actuation)
+        if version is None:
             missing.append(wanted.hex())
             continue
-        versions.append(made)
-        read = dict.fromkeys(made.body.inputs, cores[wanted])
+        versions.append(version)
+        read = dict.fromkeys(version.body.inputs, cores[wanted])
         read |= {
-            i: holder for behind in _behind(cores[wanted], made).values() for i, holder in behind.items()
+            i: holder
+            for behind in _crossed_records(cores[wanted], version).values()
+            for i, holder in behind.items()
         }
-        queue += [each for each in read if each not in cores]
+        queue += [source for source in read if source not in cores]
         cores |= read
     nearest = Listed(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
     page = nearest if choose is None else choose(versions)
@@ -135,7 +137,7 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
         "target": target.hex(),
         "asset": first.body.asset,
         "partition": first.body.partition,
-        "actuations": [_row_in(core, cores[made.id], made) for made in page.rows],
+        "actuations": [_row_in(core, cores[version.id], version) for version in page.rows],
         "next": page.next,
         "left_out": page.left_out,
         "missing": sorted(missing),
@@ -143,26 +145,28 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
     }
 
 
-def _behind(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> dict[bytes, dict[bytes, CoalitionCore]]:
+def _crossed_records(
+    core: CoalitionCore, version: VerifiedRecord[Actuation]
+) -> dict[bytes, dict[bytes, CoalitionCore]]:
     """For each crossing into a version of this organization, the records behind it, each with its core."""
-    found: dict[bytes, dict[bytes, CoalitionCore]] = {}
-    for origin, slot in crossed_into(core, made):
+    by_origin: dict[bytes, dict[bytes, CoalitionCore]] = {}
+    for origin, slot in crossed_into(core, version):
         records = sorted(core.coalitions.versions_in(slot), key=lambda pair: not pair[0].is_alone)
-        found.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
-    return found
+        by_origin.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
+    return by_origin
 
 
-def _row_in(core: CoalitionCore, holder: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVersion:
-    row = version_row(holder, made)
+def _row_in(core: CoalitionCore, holder: CoalitionCore, version: VerifiedRecord[Actuation]) -> MadeVersion:
+    row = version_row(holder, version)
     if holder is not core:
         row["coalition"] = holder.name
     return row
 
 
-def version_row(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVersion:
+def version_row(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> MadeVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
-    body, state = made.body, made.header.governance
+    body, state = version.body, version.header.governance
     permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
     known: KnownOfVersion = {}
     if state is not None:
@@ -175,14 +179,14 @@ def version_row(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVer
         known["requester"], run = intent.body.requester, intent.body.run
         known["run"], known["step"] = run.run, run.step
         known["adopted"] = (run.orchestrator, run.step) == ("comity", "adopt")
-        known["marks"] = marks_of(core, intent, made)
-        if crossings := _crossings(core, intent.body, made):
+        known["marks"] = marks_of(core, intent, version)
+        if crossings := _crossings(core, intent.body, version):
             known["crossings"] = crossings
-    for record in holdings.about(made.id):
+    for record in holdings.about(version.id):
         if (
             isinstance(record.body, Observation)
             and record.body.claim == FOREIGN
-            and record.member == made.member
+            and record.member == version.member
         ):
             old = {name: str(value) for name, value in record.body.parameters.items()}
             known["foreign"] = {
@@ -190,14 +194,14 @@ def version_row(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVer
                 "actuation": old.get("actuation", ""),
             }
     return {
-        "actuation": made.id.hex(),
+        "actuation": version.id.hex(),
         "asset": body.asset,
         "partition": body.partition,
         "generation": body.generation,
-        "member": made.member,
-        "state": min(taken_back(holdings, made), default=made.header.outcome or ""),
-        "against": sorted(_codes_against(core, made)),
-        "made_at": made.header.at,
+        "member": version.member,
+        "state": min(taken_back(holdings, version), default=version.header.outcome or ""),
+        "against": sorted(_codes_against(core, version)),
+        "made_at": version.header.at,
         "bound": body.content.bound_by != "nothing",
         "digest": body.content.digest.hex(),
         "salted": body.content.salted,
@@ -209,7 +213,7 @@ def version_row(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> MadeVer
         "permit": body.permit.hex(),
         "inputs": [input_id.hex() for input_id in body.inputs],
         **known,
-        **_permitted(holdings, body),
+        **_permitted_as(holdings, body),
     }
 
 
@@ -224,27 +228,29 @@ def vouched_under(
         return []
     governance = holdings.governance() if epoch is holdings.epoch else holdings.governance_at(epoch)
     groups = [
-        each.group
-        for each in permitted_classes(intent.body, permit.claims)
-        if asset in ("", each.group.asset)
-        and (partition is None or each.group.index_of(partition) is not None)
+        output.group
+        for output in permitted_classes(intent.body, permit.claims)
+        if asset in ("", output.group.asset)
+        and (partition is None or output.group.index_of(partition) is not None)
     ]
     return vouched_rows(vouchings(permit, groups, holdings.get, governance)) if governance is not None else []
 
 
-def _crossings(core: CoalitionCore, intent: Intent, made: VerifiedRecord[Actuation]) -> list[CrossedData]:
+def _crossings(core: CoalitionCore, intent: Intent, version: VerifiedRecord[Actuation]) -> list[CrossedData]:
     behind, groups = (
-        _behind(core, made),
-        (group for group in intent.classes if group.asset == made.body.asset),
+        _crossed_records(core, version),
+        (group for group in intent.classes if group.asset == version.body.asset),
     )
     return [
         {
             "origin": origin.hex(),
             "owners": list(state.owners),
             "data_classes": list(state.data_classes),
-            "actuations": [each.hex() for each in behind.get(origin, ())],
+            "actuations": [source.hex() for source in behind.get(origin, ())],
         }
-        for origin, state in {each.origin: each.state for group in groups for each in group.crossings}.items()
+        for origin, state in {
+            crossing.origin: crossing.state for group in groups for crossing in group.crossings
+        }.items()
     ]
 
 
@@ -258,17 +264,17 @@ def _governance(state: GovernanceState) -> VersionGovernance:
         "weight": form.weight,
         "data_classes": form.data_classes,
         "restrictions": [
-            {"code": each.code, "parameters": each.parameters, "message": each.message}
-            for each in form.restrictions
+            {"code": term.code, "parameters": term.parameters, "message": term.message}
+            for term in form.restrictions
         ],
     }
 
 
-def _codes_against(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> frozenset[str]:
+def _codes_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> frozenset[str]:
     """Why a version may not be used, as codes; empty if nobody reported anything."""
-    if not core.holdings.adverse_about({made.id}) and not core.holdings.slot_rivals(made):
+    if not core.holdings.adverse_about({version.id}) and not core.holdings.slot_rivals(version):
         return frozenset()
-    causes = (cause for cause in why_not_read(core, made) if cause.code != OUT)
+    causes = (cause for cause in why_not_read(core, version) if cause.code != OUT)
     return frozenset(_code_of(cause) for cause in causes)
 
 
@@ -276,12 +282,12 @@ def _code_of(cause: TermForm) -> str:
     return str(cause.parameters["reason"]) if cause.code == "input_struck" else cause.code
 
 
-def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
+def _permitted_as(holdings: Holdings, version: Actuation) -> PermittedAs:
     """How the permit allowed a version: its mode, the columns that it withholds, and its obligations."""
-    permitted = read_version(made, holdings.get)
+    permitted = read_version(version, holdings.get)
     if permitted is None:
         return {}
-    withheld, how = enforced(made.content, permitted.columns_withheld(holdings.get))
+    withheld, how = enforced(version.content, permitted.columns_withheld(holdings.get))
     return {
         **how,
         "mode": str(permitted.claim.mode),
@@ -300,7 +306,7 @@ def bundle(core: CoalitionCore, target: bytes) -> bytes:
         raise Refused("not_found", f"no record {target.hex()[:16]} is held here", 404)
     # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
     accused = [shown.certificate for proof, shown in proofs_of_two_histories(core) if proof.id == target]
-    beside = (each.id for each in core.holdings.every(NodeCertificate) if each.body in accused)
+    beside = (record.id for record in core.holdings.every(NodeCertificate) if record.body in accused)
     try:
         return export_bundle((target, *beside), core.holdings).encoded()
     except VerificationError as exc:

@@ -20,15 +20,15 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
     if not log.origin:
         return None
     size, newest, witnesses = log.size, log.newest(), log.witnesses()
-    known = {each.witness: (each.size, each.at) for each in log.witnessed()}
+    known = {row.witness: (row.size, row.at) for row in log.witnessed()}
     witnessed, cosigned_at = max(known.values(), default=(0, 0))
     position = log.logs[-1].first + witnessed
     # A record can arrive late with an old time. It was not in the log at the last cosignature.
-    times = (cosigned_at, *(each.header.at for each in store.get(store.leaves(position, position + 1))))
+    times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.leaves(position, position + 1))))
     since = (max(times) or core.clock.started) if witnessed < size else 0
     rest = f"; the others date from {date_of(since)} or later" if since else ""
-    said = f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witness is asked'}"
-    others = sorted({each.node for each in certificates(core)} - {core.identity.node})
+    summary = f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witness is asked'}"
+    others = sorted({certificate.node for certificate in certificates(core)} - {core.identity.node})
     return {
         "origin": log.origin,
         "key": str(Verifier(log.origin, SIGNS, core.identity.author.signer.public)),
@@ -36,7 +36,7 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
         "checkpoint": {"size": newest.size, "at": newest.at} if newest is not None else None,
         "witnessed": witnessed,
         "unwitnessed_since": since,
-        "summary": "it has stopped, because the disk was set back" if core.is_set_back else said,
+        "summary": "it has stopped, because the disk was set back" if core.is_set_back else summary,
         "set_back": core.is_set_back,
         "witnesses": [
             # A witness that has cosigned all records is not asked again, so its last problem may be over.

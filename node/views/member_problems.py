@@ -48,17 +48,17 @@ def problem_of(
 ) -> MemberProblem:
     """The problem of a member, or of this node itself; without a sentence if there is none."""
     if member == core.identity.member:
-        own = _own(core, seen)
-        return own if own.sentence else _second_node(core, member)
-    faults = {node: each.fault for node, each in seen.items() if member_of(node) == member and each.fault}
-    twice = next((node for node, each in faults.items() if each.fault is Fault.TWICE), None)
+        problem = _own_node_problem(core, seen)
+        return problem if problem.sentence else _second_node_problem(core, member)
+    faults = {node: peer.fault for node, peer in seen.items() if member_of(node) == member and peer.fault}
+    twice = next((node for node, report in faults.items() if report.fault is Fault.TWICE), None)
     if twice is not None:
         return MemberProblem(
             f"two nodes with the identity {twice} take the connection from each other: {member} has to stop one of them"
         )
     if connected:
-        return _rooted(core, member)
-    return _certified(core, member) or _of_connection(member, faults)
+        return _dropped_key_problem(core, member)
+    return _certificate_problem(core, member) or _connection_problem(member, faults)
 
 
 def voting_members(core: CoalitionCore) -> frozenset[str]:
@@ -66,12 +66,12 @@ def voting_members(core: CoalitionCore) -> frozenset[str]:
 
     The vote of a node counts if a present key of its organization has signed the certificate of the node.
     """
-    holdings, own = core.holdings, core.identity
+    holdings, identity = core.holdings, core.identity
     voting = {r.member for r in certificates_in_force(holdings, core.clock.now()) if is_rooted(r, holdings)}
-    used = holdings.get(own.author.authority)
+    used = holdings.get(identity.author.authority)
     if used is not None and not is_rooted(used, holdings):
         # The node uses a newer certificate after its next start.
-        voting.discard(own.member)
+        voting.discard(identity.member)
     return frozenset(voting) - holdings.discounted(holdings.epoch.id)
 
 
@@ -87,29 +87,29 @@ def undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
 
 def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
     """The other coalitions of the node in which it decides nothing, except those that it has left by a command."""
-    every = core.coalitions
-    found = [(each.name, each.coalition, each.problem) for each in every.out]
-    for other in every.beside(core):
-        if every.successor_of(other) is not None or other.has_left():
+    coalitions = core.coalitions
+    rows = [(out.name, out.coalition, out.problem) for out in coalitions.out]
+    for other in coalitions.beside(core):
+        if coalitions.successor_of(other) is not None or other.has_left():
             continue
         epoch, member = other.holdings.epoch, other.identity.member
         if member not in epoch.members:
-            said = f"{member} is no member of its epoch {epoch.number}"
+            reason = f"{member} is no member of its epoch {epoch.number}"
             waits = (
                 ". Steps that it covers are refused until you confirm that"
-                if every.has_dismissed(other)
+                if coalitions.has_dismissed(other)
                 else ""
             )
-            found.append((other.name, other.coalition.hex(), said + waits))
+            rows.append((other.name, other.coalition.hex(), reason + waits))
         elif (ends := certificate_end(other)) is not None and ends <= other.clock.now():
-            found.append((other.name, other.coalition.hex(), _own(other, {}).sentence))
-    return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in found]
+            rows.append((other.name, other.coalition.hex(), _own_node_problem(other, {}).sentence))
+    return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in rows]
 
 
-def _rooted(core: CoalitionCore, member: str) -> MemberProblem:
-    found = [r for r in certificates_in_force(core.holdings, core.clock.now()) if r.member == member]
-    if not found or any(is_rooted(record, core.holdings) for record in found):
-        return _second_node(core, member)
+def _dropped_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
+    certificates = [r for r in certificates_in_force(core.holdings, core.clock.now()) if r.member == member]
+    if not certificates or any(is_rooted(record, core.holdings) for record in certificates):
+        return _second_node_problem(core, member)
     return MemberProblem(
         "its organization has dropped the key that signed the certificate of its node, so its votes do not count. It"
         " has to renew the certificate, and to restart the node",
@@ -117,21 +117,21 @@ def _rooted(core: CoalitionCore, member: str) -> MemberProblem:
     )
 
 
-def _second_node(core: CoalitionCore, member: str) -> MemberProblem:
+def _second_node_problem(core: CoalitionCore, member: str) -> MemberProblem:
     """The problem of a member with several nodes that can vote (docs/spec/decision.md section 5.5).
 
     The cure keeps the node that speaks in ballots, or else the one that was certified first. A node keeps its name when
     it gets a new key or is restored.
     """
     holdings = core.holdings
-    found = [r for r in certificates_in_force(holdings, core.clock.now()) if r.member == member]
-    nodes = {r.body.node for r in found if is_rooted(r, holdings)}
+    in_force = [r for r in certificates_in_force(holdings, core.clock.now()) if r.member == member]
+    nodes = {r.body.node for r in in_force if is_rooted(r, holdings)}
     if len(nodes) <= 1 or len(holdings.epoch.members) == 1:
         return MemberProblem()
     voice = holdings.epoch.ballot_key(member)
-    given = (r for r in holdings.every(NodeCertificate) if r.member == member and r.body.node in nodes)
-    kept = min(given, key=lambda r: (key_id(r.body.key) != voice, r.header.at, r.body.node)).body.node
-    extra = next(r for r in found if r.body.node != kept)
+    issued = (r for r in holdings.every(NodeCertificate) if r.member == member and r.body.node in nodes)
+    kept = min(issued, key=lambda r: (key_id(r.body.key) != voice, r.header.at, r.body.node)).body.node
+    extra = next(r for r in in_force if r.body.node != kept)
     return MemberProblem(
         f"{member} has {len(nodes)} nodes that can vote. They share no votes, so a lying member can get two different"
         f" votes from it in one round. {member} should stop {extra.body.node} for good, and revoke its certificate",
@@ -139,19 +139,19 @@ def _second_node(core: CoalitionCore, member: str) -> MemberProblem:
     )
 
 
-def _own(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
-    now, own = core.clock.now(), core.identity
-    certificate = core.holdings.get(own.author.authority, NodeCertificate)
+def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProblem:
+    now, identity = core.clock.now(), core.identity
+    certificate = core.holdings.get(identity.author.authority, NodeCertificate)
     ends = certificate_end(core)
     newest = max(
-        (r for r in core.holdings.every(NodeCertificate) if r.header.name == own.node),
+        (r for r in core.holdings.every(NodeCertificate) if r.header.name == identity.node),
         key=lambda r: r.header.number,
         default=certificate,
     )
     has_newer = (
         newest is not None and certificate is not None and newest.header.number > certificate.header.number
     )
-    is_renewed = has_newer and newest is not None and newest.body.key == own.author.signer.public
+    is_renewed = has_newer and newest is not None and newest.body.key == identity.author.signer.public
     if ends is not None and ends <= now:
         ended = f"the certificate of this node ended on {date_of(ends)}, so its votes do not count"
         if is_renewed:
@@ -160,15 +160,15 @@ def _own(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProbl
     if certificate is not None and not is_rooted(certificate, core.holdings):
         dropped = "the organization has dropped the key that signed this node's certificate, so its votes do not count"
         if any(
-            r.body.node == own.node and is_rooted(r, core.holdings)
+            r.body.node == identity.node and is_rooted(r, core.holdings)
             for r in certificates_in_force(core.holdings, now)
         ):
             return MemberProblem(f"{dropped}: restart the node, which then uses its new certificate")
         return MemberProblem(f"{dropped}: renew it, and restart the node", RENEW)
-    here = seen.get(own.node)
+    here = seen.get(identity.node)
     if here is not None and here.fault is not None:
         return MemberProblem(
-            f"another node runs with the identity of this one, {own.node}, perhaps from a copy of its directory."
+            f"another node runs with the identity of this one, {identity.node}, perhaps from a copy of its directory."
             " Stop one of them at once: they contradict each other",
         )
     if ends is not None and is_renewed:
@@ -178,7 +178,7 @@ def _own(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProbl
         )
     if has_newer:
         return MemberProblem(
-            f"the organization has certified a newer key for {own.node}. If this node directory has the new key,"
+            f"the organization has certified a newer key for {identity.node}. If this node directory has the new key,"
             " restart the node. If the node was restored elsewhere, stop this one for good: the two contradict each"
             " other"
         )
@@ -190,7 +190,7 @@ def _own(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> MemberProbl
     return MemberProblem()
 
 
-def _certified(core: CoalitionCore, member: str) -> MemberProblem | None:
+def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | None:
     """The problem with a member's certificates; None if one is in force."""
     now = core.clock.now()
     if any(record.member == member for record in certificates_in_force(core.holdings, now)):
@@ -209,7 +209,7 @@ def _certified(core: CoalitionCore, member: str) -> MemberProblem | None:
     )
 
 
-def _of_connection(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
+def _connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberProblem:
     for node, peer_fault in sorted(faults.items()):
         if peer_fault.fault is Fault.OTHER_KEY:
             return MemberProblem(

@@ -141,7 +141,7 @@ def status(
             }
             for name in sorted(epoch.members)
         ],
-        "misbehaviour_of_others": {n: each for n, each in proofs.items() if n not in epoch.members},
+        "misbehaviour_of_others": {n: proof for n, proof in proofs.items() if n not in epoch.members},
         "quorum": epoch.quorum,
         "reachable": len(reachable),
         "quorum_reachable": len(reachable & voting) >= epoch.quorum
@@ -150,7 +150,7 @@ def status(
         "undecidable": apart,
         "cannot_meet": [list(pair) for pair in meeting.apart],
         "depends_on": meeting.depends_on,
-        "meeting": [each for each in sentences if each not in apart],
+        "meeting": [sentence for sentence in sentences if sentence not in apart],
         "coalitions_out": coalitions_out(core),
         "faults_tolerated": epoch.faults,
         "tolerance": tolerance(len(epoch.members), epoch.quorum),
@@ -164,9 +164,9 @@ def _nodes_seen(
     member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
 ) -> list[PeerNode]:
     return [
-        {"node": node, "connected": each.connected and member in reachable, "since": each.since}
-        for node, each in sorted(seen.items())
-        if member_of(node) == member and each.since
+        {"node": node, "connected": peer.connected and member in reachable, "since": peer.since}
+        for node, peer in sorted(seen.items())
+        if member_of(node) == member and peer.since
     ]
 
 
@@ -178,7 +178,7 @@ def _since(member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConn
 
 
 def _versions(core: CoalitionCore, member: str) -> list[str]:
-    return sorted({said for node, said in core.node_versions.items() if said and member_of(node) == member})
+    return sorted({text for node, text in core.node_versions.items() if text and member_of(node) == member})
 
 
 def _waiting_first(core: CoalitionCore) -> list[WaitingBrief]:
@@ -227,7 +227,7 @@ def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coa
         ],
         "publishers": list(epoch.body.publishers),
         "engines": [engine.hex() for engine in epoch.body.engines],
-        "authority_classes": [plain(each) for each in governance.taxonomy.classes] if governance else [],
+        "authority_classes": [plain(entry) for entry in governance.taxonomy.classes] if governance else [],
         "policies": [_policy(core, digest) for digest in epoch.body.policies],
     }
 
@@ -306,10 +306,10 @@ def governed_form(core: CoalitionCore) -> GovernedForm:
     Raises:
         Refused: `governance_missing`.
     """
-    found = governed(core)
-    if found is None:
+    fields = governed(core)
+    if fields is None:
         raise Refused("governance_missing", "the taxonomy or policies in force have not arrived yet", 503)
-    return GovernedForm(**found, observed=list(core.observed().patterns))
+    return GovernedForm(**fields, observed=list(core.observed().patterns))
 
 
 def credentials(core: CoalitionCore) -> list[CredentialEntry]:
@@ -318,7 +318,7 @@ def credentials(core: CoalitionCore) -> list[CredentialEntry]:
     now = core.clock.now()
     replaced = replaced_since(core, now)
     governance = core.holdings.governance()
-    known = {each.name for each in governance.taxonomy.classes} if governance is not None else set[str]()
+    known = {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
     for record in core.holdings.every(Credential):
         body = record.body
         terms: CredentialTerms = plain(body)
@@ -342,8 +342,8 @@ def credentials(core: CoalitionCore) -> list[CredentialEntry]:
 def intent_row(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
     """One intent in short."""
     body = record.body
-    own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
-    vote = None if own else own_vote(core, record.id)
+    is_own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
+    vote = None if is_own else own_vote(core, record.id)
     return {
         "intent": record.id.hex(),
         "member": record.member,
@@ -380,7 +380,7 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
         Refused: `not_found`.
     """
     record = _held(core, intent_id, "intent", Intent)
-    known, pursued = _known(core, record)
+    known, pursued = _voting(core, record)
     barriers = why_not_begun(core, record)
     shown: IntentDetails = {
         **intent_row(core, record),
@@ -399,11 +399,11 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
         **known,
         **pursued,  # type: ignore[typeddict-item]  # the route adds `statement`
     }
-    _say_unwanted(core, shown)
+    _explain_unwanted_approvals(core, shown)
     return shown
 
 
-def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
+def _voting(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
     tracked = core.requester.tracked(record.id)
     if tracked is None:
@@ -433,7 +433,7 @@ def _known(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownOf
     }
 
 
-def _say_unwanted(core: CoalitionCore, shown: IntentDetails) -> None:
+def _explain_unwanted_approvals(core: CoalitionCore, shown: IntentDetails) -> None:
     """Say for each valid approval that does not help whose approval is wanted instead."""
     wanted = classes_wanted(shown["needs"]) if shown["open"] else frozenset[str]()
     for row in shown["approvals"]:
@@ -444,8 +444,8 @@ def _say_unwanted(core: CoalitionCore, shown: IntentDetails) -> None:
 
 def decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
     """The newest permits and refusals that this node holds."""
-    found = newest_stored(core, ("permit", "refusal"), most)
-    return [decision_row(core, held) for f in found if is_decision(held := core.holdings.get(f.id))]
+    stored = newest_stored(core, ("permit", "refusal"), most)
+    return [decision_row(core, held) for f in stored if is_decision(held := core.holdings.get(f.id))]
 
 
 def outcome_of(
@@ -504,7 +504,7 @@ def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
         outputs = [plain_output(output) for output in claimed_outputs(asked.body, body.claims)]
         permitted = permitted_classes(asked.body, body.claims)
         governance = {
-            "governance": [{"asset": each.group.asset} | plain(each.claim.state) for each in permitted]
+            "governance": [{"asset": output.group.asset} | plain(output.claim.state) for output in permitted]
         }
     return {
         **decision_row(core, record),
@@ -533,7 +533,7 @@ def _vote(core: CoalitionCore, record: VerifiedRecord[Vote]) -> CastVote:
                 "live": list(judgement.live),
                 "causes": with_modes(core, causes_shown(core, judgement.outcome.causes, epoch=body.epoch)),
                 "needs": [plain_term(need_form(need)) for need in judgement.outcome.needs],
-                "obligations": [plain_term(obligation_form(each)) for each in judgement.outcome.obligations],
+                "obligations": [plain_term(obligation_form(term)) for term in judgement.outcome.obligations],
             }
             for judgement in body.judgements
         ],
@@ -549,14 +549,14 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
     Raises:
         Refused: `not_found`.
     """
-    found = core.store.get([record_id])
-    if not found:
+    stored = core.store.get([record_id])
+    if not stored:
         raise Refused(
             "not_found",
             f"neither this node nor a connected member holds the record {record_id.hex()[:16]}",
             404,
         )
-    signed = found[0]
+    signed = stored[0]
     try:
         body = plain(decode_body(signed))
     except DecodeError as exc:
@@ -573,16 +573,16 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
 
 
 def _held(core: CoalitionCore, record_id: bytes, what: str, form: type[B]) -> VerifiedRecord[B]:
-    found = core.holdings.get(record_id)
-    if not is_a(found, form):
+    held = core.holdings.get(record_id)
+    if not is_a(held, form):
         raise not_found(
             record_id,
-            found.header.kind if found is not None else "",
+            held.header.kind if held is not None else "",
             f"an {what}",
             f"neither this node nor a connected member holds the {what} {record_id.hex()[:16]}",
             f"`comity {what} list` shows what this node holds",
         )
-    return found
+    return held
 
 
 def _encoded(record: AnyRecord) -> str:

@@ -55,11 +55,11 @@ class Outflow:
                 yield
         last, tried = dict[Exit, int](), 0
         for way, signs in self._signs.items():
-            signs[:] = sorted(each for each in signs if each[0] >= asked_since)
+            signs[:] = sorted(sign for sign in signs if sign[0] >= asked_since)
             for _, place, output in reversed(signs):
                 if (tried := tried + 1) % PORTION == 0:
                     yield
-                at = max((_happened(core, row, output) for row in core.store.at_places([place])), default=0)
+                at = max((_exit_time(core, row, output) for row in core.store.at_places([place])), default=0)
                 if at >= since:
                     last[way] = at
                     break
@@ -67,14 +67,14 @@ class Outflow:
 
     def _note(self, core: CoalitionCore, row: FiledRecord, assets: dict[bytes, str]) -> Iterator[None]:
         """Note the exits that a record may show. `assets` caches the asset of each own version."""
-        is_own, found = row.member == core.identity.member, set[tuple[Exit, str]]()
+        is_own, exits = row.member == core.identity.member, set[tuple[Exit, str]]()
         if row.kind == "observation":
-            said, header = row.read(Observation), row.read_header()
-            if is_own and said and header and (said.claim, header.outcome) == (RELEASED_TO, "observed"):
-                to = str(said.parameters.get(MEMBER, ""))
-                found = {(_copy(_own_asset(core, each), to), "") for each in header.subject}
+            body, header = row.read(Observation), row.read_header()
+            if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
+                to = str(body.parameters.get(MEMBER, ""))
+                exits = {(_copy(_own_asset(core, version), to), "") for version in header.subject}
         elif (asked := row.read(Intent)) is not None and is_own:
-            found = set(_own_exits(asked))
+            exits = set(_own_exits(asked))
         elif asked is not None:
             for version in asked.inputs():
                 if version not in assets:
@@ -82,8 +82,8 @@ class Outflow:
                     if len(assets) % PORTION == 0:
                         yield
                 if not is_answer(assets[version]):
-                    found.add((Exit(assets[version], "use", row.member), ""))
-        for way, output in found:
+                    exits.add((Exit(assets[version], "use", row.member), ""))
+        for way, output in exits:
             if way.asset:
                 self._signs[way].append((row.at, row.place, output))
 
@@ -106,15 +106,15 @@ def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:
 
 def _own_asset(core: CoalitionCore, version: bytes) -> str:
     """The asset of a version; empty unless this organization has made it."""
-    own = (each for each in core.store.get([version]) if each.header.member == core.identity.member)
-    return next((made.asset for each in own if (made := filed_of(each, 0).read(Actuation))), "")
+    own = (record for record in core.store.get([version]) if record.header.member == core.identity.member)
+    return next((body.asset for record in own if (body := filed_of(record, 0).read(Actuation))), "")
 
 
-def _happened(core: CoalitionCore, row: FiledRecord, output: str) -> int:
+def _exit_time(core: CoalitionCore, row: FiledRecord, output: str) -> int:
     """The time of a copy, of the start of an own output, or of a partner's request that may have run; else 0."""
     if not output:
         return row.at if row.kind == "observation" or may_have_run(core, row) else 0
-    permits = (each.id for each in core.store.filed(row.id) if each.kind == "permit")
+    permits = (filed.id for filed in core.store.filed(row.id) if filed.kind == "permit")
     rows = (e for permit in permits for some in in_portions(partial(core.store.filed, permit)) for e in some)
     starts = ((e.at, e.read(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
     return next((at for at, began in starts if began is not None and began.asset == output), 0)

@@ -44,16 +44,16 @@ def newest_stored(core: CoalitionCore, kinds: Sequence[str], most: int) -> list[
 
     def of(member: str | None, count: int) -> list[SignedRecord]:
         coalition = core.coalition
-        each = (core.store.of_kind(k, coalition=coalition, member=member, limit=count) for k in kinds)
+        by_kind = (core.store.of_kind(k, coalition=coalition, member=member, limit=count) for k in kinds)
         # Without a gap: of one kind there may be older records among them than of another.
-        return list(islice(heapq.merge(*each, key=age_of, reverse=True), count))
+        return list(islice(heapq.merge(*by_kind, key=age_of, reverse=True), count))
 
-    found = of(None, most)
-    if len(found) >= most:
+    records = of(None, most)
+    if len(records) >= most:
         own, members = core.identity.member, core.holdings.epoch.members
         share = max(1, most // max(1, len(members) - 1))
-        found += [r for member in members for r in of(member, most if member == own else share)]
-    return newest_of_each({record.id: record for record in found}.values(), most)
+        records += [r for member in members for r in of(member, most if member == own else share)]
+    return newest_of_each({record.id: record for record in records}.values(), most)
 
 
 # Pages
@@ -75,7 +75,7 @@ class Start:
         """Raises: ValueError: the text is not what `__str__` writes."""
         place, *others = text.split(",")
         return cls(
-            _read_place(place), {m: _read_place(at) for m, _, at in (each.partition(":") for each in others)}
+            _read_place(place), {m: _read_place(at) for m, _, at in (part.partition(":") for part in others)}
         )
 
     def __str__(self) -> str:
@@ -125,8 +125,8 @@ class Filter:
             Refused: `form_invalid`.
         """
         if wanted.outcome and wanted.outcome not in outcomes:
-            said = f"no entry of this list can have the outcome or state {wanted.outcome!r:.80}"
-            raise Refused("form_invalid", said, 422, f"choose one of these: {', '.join(outcomes)}")
+            message = f"no entry of this list can have the outcome or state {wanted.outcome!r:.80}"
+            raise Refused("form_invalid", message, 422, f"choose one of these: {', '.join(outcomes)}")
         try:
             member, domains = core.identity.member, core.coalitions.domains()
             pattern = wanted.asset and whole_pattern(
@@ -138,24 +138,24 @@ class Filter:
         return cls(wanted, pattern, start)
 
     def of_assets(self, assets: Iterable[str]) -> bool:
-        return not self.pattern or any(pattern_matches(self.pattern, each) for each in assets)
+        return not self.pattern or any(pattern_matches(self.pattern, asset) for asset in assets)
 
     def of_patterns(self, patterns: Iterable[str]) -> bool:
         """Whether a pattern in an entry matches some of the wanted assets."""
         return not self.pattern or any(
-            pattern_within(self.pattern, each) or pattern_within(each, self.pattern) for each in patterns
+            pattern_within(self.pattern, other) or pattern_within(other, self.pattern) for other in patterns
         )
 
     def of_classes(self, classes: Iterable[str]) -> bool:
         wanted = self.wanted.data_class
-        return not wanted or any(class_within(each, wanted) for each in classes)
+        return not wanted or any(class_within(name, wanted) for name in classes)
 
     def of_outcome(self, *outcomes: str) -> bool:
         return self.wanted.outcome in ("", *outcomes)
 
     def of_people(self, people: Iterable[str]) -> bool:
         wanted = self.wanted.person
-        return not wanted or any(each == wanted or each.endswith(f"/{wanted}") for each in people)
+        return not wanted or any(person == wanted or person.endswith(f"/{wanted}") for person in people)
 
     def of_member(self, member: str) -> bool:
         return self.wanted.member in ("", member)
@@ -175,33 +175,33 @@ def page_of_records(
     if wanted == Selection():
         shown = newest_stored(core, kinds, LISTED_MAX)
         more = any(islice(_stored(core, kinds, "", _LATEST), LISTED_MAX, None))
-        rows = [found for each in shown if (found := row(each)) is not None]
+        rows = [entry for record in shown if (entry := row(record)) is not None]
         if not more:
             return Listed(rows)
-        following = _after_shares((each.header.member, _place(each)) for each in shown)
-        return Listed(rows, str(following), _counted(core, kinds, 0, _LATEST, len(shown)))
+        following = _after_shares((record.header.member, _place(record)) for record in shown)
+        return Listed(rows, str(following), _count_left(core, kinds, 0, _LATEST, len(shown)))
     rows, start = list[object](), chosen.start or Start(_LATEST)
     following = start
     for looked_at, record in enumerate(_candidates(core, kinds, chosen, start.place)):
         if record.header.at < wanted.since:
             break
         is_new = start.has(record.header.member, _place(record))
-        found = row(record) if is_new and looked_at < LOOKED_AT_MAX else None
-        if looked_at == LOOKED_AT_MAX or (found is not None and len(rows) == chosen.limit):
+        entry = row(record) if is_new and looked_at < LOOKED_AT_MAX else None
+        if looked_at == LOOKED_AT_MAX or (entry is not None and len(rows) == chosen.limit):
             is_counted = not following.members and replace(wanted, since=0, before="", limit=0) == Selection()
-            left_out = _counted(core, kinds, wanted.since, following.place) if is_counted else 0
+            left_out = _count_left(core, kinds, wanted.since, following.place) if is_counted else 0
             return Listed(rows, str(following), left_out)
-        if found is not None:
-            rows.append(found)
+        if entry is not None:
+            rows.append(entry)
         following = start.after(_place(record))
     return Listed(rows)
 
 
-def _counted(core: CoalitionCore, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
+def _count_left(core: CoalitionCore, kinds: Sequence[str], since: int, start: Place, shown: int = 0) -> int:
     """How many stored records are left out from a place on, without those that are `shown`."""
     before, most = (start[0], bytes.fromhex(start[1])), LEFT_OUT_MAX + 1
-    found = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
-    return min(most, found - shown)
+    count = sum(core.store.count(k, since=since, before=before, limit=most + shown) for k in kinds)
+    return min(most, count - shown)
 
 
 def page_of_rows(
@@ -215,7 +215,7 @@ def page_of_rows(
         return Listed(newest)
     if chosen.wanted == Selection():
         shown = sorted(fair_share(newest, member_of, LISTED_MAX), key=place, reverse=True)
-        following = _after_shares((member_of(each), place(each)) for each in shown)
+        following = _after_shares((member_of(row), place(row)) for row in shown)
     else:
         shown = newest[: chosen.limit]
         following = start.after(place(shown[-1]))

@@ -122,18 +122,18 @@ def try_decisions(core: CoalitionCore, form: DecisionTrialForm) -> DecisionTrial
         Refused: as `drafted`, or the page is unknown.
     """
     supposed = core_under(core, form.draft)
-    found, following = _page(core, form)
+    decisions, following = _page(core, form)
     others: list[OtherDecision] = []
     unjudged: list[UnjudgedDecision] = []
-    for record in found:
-        said = _tried(core, record, supposed)
-        if isinstance(said, UnjudgedDecision):
-            unjudged.append(said)
+    for record in decisions:
+        trial = _try_decision(core, record, supposed)
+        if isinstance(trial, UnjudgedDecision):
+            unjudged.append(trial)
         else:
-            others += said
+            others += trial
     draft = supposed.holdings.governance()
     outdated = outdated_assets(core, draft) if draft is not None and not form.before else []
-    return DecisionTrialAnswer(len(found) - len(unjudged), others, unjudged, following, outdated)
+    return DecisionTrialAnswer(len(decisions) - len(unjudged), others, unjudged, following, outdated)
 
 
 def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedRecord], str]:
@@ -148,14 +148,14 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
             before = None
         if kind not in _KINDS or (place and before is None):
             raise Refused("form_invalid", "before: this is not the `next` of a page", 422)
-    found = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=PAGE_DECISIONS)
-    kept = [record for record in found if record.header.at >= form.since]
+    decisions = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=PAGE_DECISIONS)
+    kept = [record for record in decisions if record.header.at >= form.since]
     if len(kept) == PAGE_DECISIONS:
         return kept, f"{kind} {kept[-1].header.at} {kept[-1].id.hex()}"
     return kept, _KINDS[1] if kind == _KINDS[0] else ""
 
 
-def _tried(
+def _try_decision(
     core: CoalitionCore, record: SignedRecord, supposed: CoalitionCore
 ) -> list[OtherDecision] | UnjudgedDecision:
     """The outputs of a decision that would have been decided otherwise, or why it cannot be judged.
@@ -180,7 +180,7 @@ def _tried(
     judgement = judge(case)
     if isinstance(judgement, Fault):
         return UnjudgedDecision(named, judgement.code, judgement.detail)
-    read = [made.body.asset for made in core.holdings.get_all(case.intent.body.inputs(), Actuation)]
+    read = [version.body.asset for version in core.holdings.get_all(case.intent.body.inputs(), Actuation)]
     if not any(map(draft.governs, [*read, *(group.asset for group in case.intent.body.classes)])):
         return [
             OtherDecision(
@@ -196,15 +196,15 @@ def _tried(
             group.asset,
             decided=was.outcome.mode.value,
             foreseen=would.outcome.mode.value,
-            causes=_terms(supposed, would.outcome, was.outcome),
-            causes_gone=_terms(core, was.outcome, would.outcome),
+            causes=_extra_terms(supposed, would.outcome, was.outcome),
+            causes_gone=_extra_terms(core, was.outcome, would.outcome),
             columns_lost=_columns_lost(was.outcome, asked, would.outcome, group),
             columns_gained=_columns_lost(would.outcome, group, was.outcome, asked),
         )
         for asked, group, was, would in zip(
             asked_then, case.intent.body.classes, vote.body.judgements, judgement.classes, strict=True
         )
-        if _decides(was.outcome, asked) != _decides(would.outcome, group)
+        if _effect_on_step(was.outcome, asked) != _effect_on_step(would.outcome, group)
     ]
 
 
@@ -250,17 +250,17 @@ def _withheld(outcome: Outcome, group: ItemClass) -> set[str]:
     return named.intersection(group.columns).union(outside)
 
 
-def _decides(outcome: Outcome, group: ItemClass) -> tuple[object, ...]:
+def _effect_on_step(outcome: Outcome, group: ItemClass) -> tuple[object, ...]:
     """The parts of an outcome that a step notices. Rules with other names can decide the same."""
     withheld = columns_outside(outcome.extent, group.columns) if outcome.extent.items else []
     return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
-def _terms(core: CoalitionCore, one: Outcome, other: Outcome) -> list[TermForm]:
+def _extra_terms(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[TermForm]:
     """The causes and obligations of one outcome that another one lacks, in the words of a core's policies."""
     return [
-        *causes_shown(core, [cause for cause in one.causes if cause not in other.causes]),
-        *(obligation_form(each) for each in one.obligations if each not in other.obligations),
+        *causes_shown(core, [cause for cause in outcome.causes if cause not in other.causes]),
+        *(obligation_form(term) for term in outcome.obligations if term not in other.obligations),
     ]
 
 
@@ -273,7 +273,7 @@ def outdated_assets(core: CoalitionCore, governance: Governance) -> list[Outdate
         governance: the governance in force, or that of a draft.
     """
     own = core.holdings.epoch.members.get(core.identity.member)
-    found: list[OutdatedAsset] = []
+    assets: list[OutdatedAsset] = []
     for domain in own.namespaces if own is not None else ():
         below = filed_as(domain, usual_realm(core))
         for slots in heads_by_asset(core.store, below, core.coalition):
@@ -281,26 +281,27 @@ def outdated_assets(core: CoalitionCore, governance: Governance) -> list[Outdate
                 continue
             seen = (*slots[:: -(-len(slots) // PARTITIONS_SEEN)], slots[-1])
             outdated = filter(None, (_outdated(core, governance, head) for head in seen))
-            found += islice(outdated, 1)
-    return found
+            assets += islice(outdated, 1)
+    return assets
 
 
 def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> OutdatedAsset | None:
     stands = standing(core.holdings, head)
-    made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
-    if made is None:
+    version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+    if version is None:
         return None
     withheld = dict.fromkeys(
-        columns_withheld(core.holdings, governance, made) + columns_replaced(core.holdings, governance, made)
+        columns_withheld(core.holdings, governance, version)
+        + columns_replaced(core.holdings, governance, version)
     )
     copied = [
         member
         for member in governance.epoch.members
-        if member != made.member
-        and released(core.holdings, made, member) is not None
-        and lacking(core.holdings, governance, made, member, core.clock.now()).withheld
+        if member != version.member
+        and released(core.holdings, version, member) is not None
+        and lacking(core.holdings, governance, version, member, core.clock.now()).withheld
     ]
-    intent = core.holdings.get(made.body.intent, Intent) if withheld or copied else None
+    intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None
     if intent is None:
         return None
-    return OutdatedAsset(made.body.asset, list(withheld), copied, intent.body.run.orchestrator)
+    return OutdatedAsset(version.body.asset, list(withheld), copied, intent.body.run.orchestrator)

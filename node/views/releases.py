@@ -53,20 +53,20 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
     Args:
         enough: versions of one asset after which its earlier partitions are not read. Each takes a millisecond.
     """
-    found: list[Result] = []
+    results: list[Result] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(own_slots(core))):
         for result in results_in(core, head) if len(versions[head.asset]) < enough else ():
             if result.state == "waiting" and result.lacks.approvals:
                 versions[head.asset].add(result.made.id)
-                found.append(result)
-    return found
+                results.append(result)
+    return results
 
 
 def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
-    if governance is None or own is None or not any(each.policy.releases for each in governance.bundles):
+    if governance is None or own is None or not any(bundle.policy.releases for bundle in governance.bundles):
         return []
     needs: dict[str, list[TermForm]] = {}
     newest = _newest_versions(core, own.namespaces)
@@ -77,13 +77,13 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
         asked = core.holdings.get(newest[asset].body.intent, Intent)
         if asked is None:
             continue
-        said = intent_row(core, asked)
+        summary = intent_row(core, asked)
         row = rows.setdefault(
-            (said["run"], said["step"]),
+            (summary["run"], summary["step"]),
             cast(
                 "WaitingSummary",
                 {
-                    **said,
+                    **summary,
                     # An approval of the intent would not help, so nobody is to find it here.
                     "intent": "",
                     "at": newest[asset].header.at,
@@ -97,29 +97,31 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
                 },
             ),
         )
-        row["assets"] += [each for each in said["assets"] if each["asset"] == asset]
+        row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
         for need in lacked:
             row["needs"].append({**plain_term(need), "deed": ""})
     return list(rows.values())
 
 
-def copies_lacking(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
+def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
     """Why partners get no copy of a version now: those that it waits for or that were refused, or else by releases."""
-    asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
-    if made.member != core.identity.member or asked is None:
+    asset, asked = version.body.asset, core.holdings.get(version.body.intent, Intent)
+    if version.member != core.identity.member or asked is None:
         return []
     waiting = {
-        to for holder, twin in with_twins(core, made) for to in recipients_waited_for(holder.holdings, twin)
+        to
+        for holder, twin in with_twins(core, version)
+        for to in recipients_waited_for(holder.holdings, twin)
     }
-    recipients = {to for to in waiting if not is_copied(core, made, to)}
-    recipients |= core.coalitions.held_back.get((asset, made.body.partition), set())
+    recipients = {to for to in waiting if not is_copied(core, version, to)}
+    recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
     causes: dict[bool, list[TermForm]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
-    for to in sorted(recipients or {member for _, member, _ in _lacking(core, {asset: made})}):
-        if not has_releases and any(holder is not core for holder, _ in sharing(core, made, to)):
+    for to in sorted(recipients or {member for _, member, _ in _lacking(core, {asset: version})}):
+        if not has_releases and any(holder is not core for holder, _ in sharing(core, version, to)):
             # The receiver's coalition shows it, and commands name that one.
             continue
-        request, has_copy = copy_request(core, made, to), is_copied(core, made, to)
+        request, has_copy = copy_request(core, version, to), is_copied(core, version, to)
         unmet = list(unmet_by(request))
         causes[has_copy] += copy_causes(request, unmet, has_copy=has_copy)
         if not unmet and not has_copy:
@@ -130,7 +132,7 @@ def copies_lacking(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list
     }
     return [
         {
-            "at": made.header.at,
+            "at": version.header.at,
             "run": asked.body.run.run,
             "step": asked.body.run.step,
             "message": f"{asset} {states[has_copy]}: {'; '.join(sorted({term.message for term in terms}))}",
@@ -144,23 +146,23 @@ def copies_lacking(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> list
 
 def _newest_versions(core: CoalitionCore, domains: Iterable[str]) -> dict[str, VerifiedRecord[Actuation]]:
     """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
-    found: dict[str, VerifiedRecord[Actuation]] = {}
+    by_asset: dict[str, VerifiedRecord[Actuation]] = {}
     realm = usual_realm(core)
     for domain in domains:
         for heads in heads_by_asset(core.store, filed_as(domain, realm), core.coalition):
             stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
-            made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
-            if made is not None:
-                found[made.body.asset] = made
-    return found
+            version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+            if version is not None:
+                by_asset[version.body.asset] = version
+    return by_asset
 
 
 def _approved(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
     names = {subject_of(asset): asset for asset in newest}
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
-    held = {each.id: each for subject in names for each in core.holdings.about(subject)}
-    held |= {agreement.id: agreement for said in own if (agreement := core.holdings.get(said.id)) is not None}
+    held = {record.id: record for subject in names for record in core.holdings.about(subject)}
+    held |= {agreement.id: agreement for row in own if (agreement := core.holdings.get(row.id)) is not None}
     for agreement in agreements(core.holdings, held.values(), core.clock.now()):
         if agreement.body.shown is not None:
             # It is about one version.
@@ -183,35 +185,35 @@ def _results(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     for result in all_results(core):
         if result.state == "copied":
             continue
-        made, state = result.made, result.state
+        version, state = result.made, result.state
         row: ReleaseEntry = {
-            "asset": made.body.asset,
+            "asset": version.body.asset,
             "to": result.to,
             "state": state,
             "who": [] if result.reason else [*result.lacks.approvals, *result.lacks.owners],
             "until": 0,
-            "at": made.header.at,
-            "data_classes": _classes(made),
+            "at": version.header.at,
+            "data_classes": _classes(version),
             "record": "",
-            "version": made.id.hex(),
-            "partition": made.body.partition,
-            "generation": made.body.generation,
-            "digest": made.body.content.digest.hex(),
-            "rows": made.body.content.rows,
+            "version": version.id.hex(),
+            "partition": version.body.partition,
+            "generation": version.body.generation,
+            "digest": version.body.content.digest.hex(),
+            "rows": version.body.content.rows,
             "reason": result.reason
             or ("" if result.lacks else "; ".join(cause.message for cause in result.causes)),
         }
-        if made.body.content.media_type in PADDED:
+        if version.body.content.media_type in PADDED:
             del row["rows"]
         is_agreed = not result.reason and not result.lacks
-        for approval in approvals_of(core, made, result.to) if is_agreed else ():
+        for approval in approvals_of(core, version, result.to) if is_agreed else ():
             who = [getattr(credential_of(core, approval), "subject", approval.member)]
             yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
-        yield from () if is_agreed and approvals_of(core, made, result.to) else [row]
+        yield from () if is_agreed and approvals_of(core, version, result.to) else [row]
 
 
-def _classes(made: VerifiedRecord[Actuation]) -> list[str]:
-    return list(made.header.governance.data_classes) if made.header.governance is not None else []
+def _classes(version: VerifiedRecord[Actuation]) -> list[str]:
+    return list(version.header.governance.data_classes) if version.header.governance is not None else []
 
 
 def _waiting(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
@@ -233,11 +235,13 @@ def _lacking(
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member
-    for asset, made in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():
+    for asset, version in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():
         # The rules of this coalition also hold for copies in those that the version has crossed into.
-        members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
-        for member in sorted(members - {own}) if made.member == own else ():
-            request = copy_request(core, made, member)
+        members = {
+            member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members
+        }
+        for member in sorted(members - {own}) if version.member == own else ():
+            request = copy_request(core, version, member)
             lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
             if not lacks or lacks.withheld or lacks.each_version:
                 continue

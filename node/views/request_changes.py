@@ -24,15 +24,15 @@ EARLIER_MAX: Final = 100
 
 def code_lines(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
     """The authors and reviews of each output's code."""
-    return words.by_asset([(each["asset"], _of_code(each)) for each in code_of_intent(core, intent)])
+    return words.by_asset([(code["asset"], _author_lines(code)) for code in code_of_intent(core, intent)])
 
 
-def _of_code(code: AssetCode) -> Iterator[str]:
+def _author_lines(code: AssetCode) -> Iterator[str]:
     authors = words.row(map(words.subject, code["authors"]))
     yield (f"Written by {authors}." if authors else "Your node knows no author.") + (
         " Rules treat the code as written by an AI agent." * code["by_agent"]
     )
-    reviews = [each for each in code["statements"] if (each["claim"], each["state"]) == (REVIEWED, "counts")]
+    reviews = [row for row in code["statements"] if (row["claim"], row["state"]) == (REVIEWED, "counts")]
     for review in reviews:
         who, day = words.subject(review["by"]), _day(review["at"])
         by_ci = f"The pipeline {who} reported on {day} that its forge has recorded a review."
@@ -53,17 +53,17 @@ def changes(
     earlier = core.store.asking(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_MAX
     )
-    answered = (each for each in earlier if each != intent.id and core.store.about(each, "observation"))
-    for old in filter(None, (core.holdings.get(each, Intent) for each in answered)):
+    answered = (other for other in earlier if other != intent.id and core.store.about(other, "observation"))
+    for old in filter(None, (core.holdings.get(other, Intent) for other in answered)):
         for approval in approvals_of(core, old) if old.header.realm == intent.header.realm else ():
             if not why_not_counted(core, approval, old, max(approval.header.at, old.header.at)):
-                return _compared(core, governance, old, approval, intent, read)
+                return _difference_lines(core, governance, old, approval, intent, read)
     if len(earlier) == EARLIER_MAX:
         return [f"None of the last {EARLIER_MAX} requests for {words.assets([asset])} has an approval."]
     return [f"This is the first: your node knows no earlier valid approval for {words.assets([asset])}."]
 
 
-def _compared(
+def _difference_lines(
     core: CoalitionCore,
     governance: Governance,
     old: VerifiedRecord[Intent],
@@ -72,11 +72,11 @@ def _compared(
     read: Sequence[Data],
 ) -> list[str]:
     then, was, now = governance_at(core, approval.header.at) or governance, old.body, new.body
-    a, b = _compares(was, data_read(core, then, old)), _compares(now, read)
+    a, b = _aspects(was, data_read(core, then, old)), _aspects(now, read)
 
     def differ(what: str, describe: Callable[[list[str]], str]) -> list[str]:
         new, gone = (
-            [each for each in one[what] if each not in other[what]] for one, other in ((b, a), (a, b))
+            [name for name in side[what] if name not in other[what]] for side, other in ((b, a), (a, b))
         )
         return [
             f"{when}: it {what} {describe(some)}."
@@ -85,12 +85,12 @@ def _compared(
         ]
 
     def columns(entries: list[str]) -> str:
-        return words.columns(each.partition(" ")[2] for each in entries)
+        return words.columns(entry.partition(" ")[2] for entry in entries)
 
     def other(what: str) -> list[str]:
         return [f"It has other {what}."] * (a[what] != b[what])
 
-    found = {
+    differences = {
         "code": _code_changed(core, was, now),
         "output names": (differ("writes", words.assets) or other("partitions"))
         + differ("has an effect outside for", words.assets),
@@ -103,44 +103,44 @@ def _compared(
         "coalition's rules": ["The coalition's rules have changed."]
         * (then.epoch.body.policies != governance.epoch.body.policies),
     }
-    same = words.row(what for what, lines in found.items() if not lines)
+    same = words.row(what for what, lines in differences.items() if not lines)
     return [
         f"{words.subject(author_of(core, approval)['by'])} approved a request on {_day(approval.header.at)}.",
-        *(line for lines in found.values() for line in lines),
+        *(line for lines in differences.values() for line in lines),
         *[f"Unchanged: {same}."] * bool(same),
     ]
 
 
-def _compares(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]]:
+def _aspects(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]]:
     """The sets in which two requests are compared, each in its order. A column has its asset before it."""
     groups = intent.classes
-    found = {
+    aspects = {
         "writes": (group.asset for group in groups),
         "partitions": (f"{group.asset} {item.partition}" for group in groups for item in group.items),
         "has an effect outside for": (group.asset for group in groups if group.external_effect),
         "asks for the columns": (f"{group.asset} {name}" for group in groups for name in group.columns),
         "names no columns for": (group.asset for group in groups if not group.columns),
-        "reads": (each.asset for each in read if each.asset),
-        "reads the columns": (f"{each.asset} {name}" for each in read for name, _ in each.columns if name),
+        "reads": (data.asset for data in read if data.asset),
+        "reads the columns": (f"{data.asset} {name}" for data in read for name, _ in data.columns if name),
         "input versions": map(
             bytes.hex, (*intent.inputs(), *(c.origin for g in groups for c in g.crossings))
         ),
     }
-    return {what: dict.fromkeys(some) for what, some in found.items()}
+    return {what: dict.fromkeys(some) for what, some in aspects.items()}
 
 
 def _code_changed(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
     """The files that differ. An intent without a source has only the digest of its whole project."""
     before = {group.asset: group.source for group in was.classes}
-    pairs = {(before[each.asset], each.source): each.asset for each in now.classes if each.asset in before}
-    found = [
+    pairs = {(before[new.asset], new.source): new.asset for new in now.classes if new.asset in before}
+    diffs = [
         changes_between(core, asset, old, new) if old and new else None
         for (old, new), asset in pairs.items()
         if (old != new if old and new else was.code.digest != now.code.digest)
     ]
-    known = [each for each in found if each is not None]
+    known = [diff for diff in diffs if diff is not None]
     files = words.row(words.name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"]))
-    more = ", and in further files" * (len(known) < len(found) or any(each["more"] for each in known))
+    more = ", and in further files" * (len(known) < len(diffs) or any(diff["more"] for diff in known))
     if files:
         return [f"The code has changed in {files}{more}."]
-    return ["The code has changed. Your node cannot compare the files."] * bool(found)
+    return ["The code has changed. Your node cannot compare the files."] * bool(diffs)

@@ -42,17 +42,17 @@ class Data:
 
 def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> Data:
     rules = (bundle.rule_for(asset) for bundle in governance.bundles if asset)
-    given = {each.name: each.column_class for rule in rules if rule for each in rule.classed()}
-    labels = labels_of(governance, state.column_classes, names or given, asset)
+    listed = {entry.name: entry.column_class for rule in rules if rule for entry in rule.classed()}
+    labels = labels_of(governance, state.column_classes, names or listed, asset)
     columns = tuple(
-        (column, each)
-        for column, found in labels.items()
-        for each in sorted({given.get(column, PLAIN), *(label[0] for label in found)} - {PLAIN}) or [""]
+        (column, name)
+        for column, followed in labels.items()
+        for name in sorted({listed.get(column, PLAIN), *(label[0] for label in followed)} - {PLAIN}) or [""]
     )
     if not names:
         # A state has only keys of the names, but it says which classes there are.
-        unnamed = {each.column_class for each in state.column_classes} - {each for _, each in columns}
-        columns += tuple(("", each) for each in sorted(unnamed))
+        unnamed = {entry.column_class for entry in state.column_classes} - {name for _, name in columns}
+        columns += tuple(("", name) for name in sorted(unnamed))
     return Data(asset, state.owners, state.data_classes, columns, bool(names))
 
 
@@ -73,9 +73,9 @@ def data_written(
     data = replace(data, replaced=frozenset(named))
     if group.columns:
         return data
-    columns = dict.fromkeys(column for each in (*read, data) for column in each.columns)
+    columns = dict.fromkeys(column for table in (*read, data) for column in table.columns)
     gone = classes_withheld(terms)
-    return replace(data, columns=tuple(each for each in columns if each[1] not in gone))
+    return replace(data, columns=tuple(column for column in columns if column[1] not in gone))
 
 
 def columns_withheld(
@@ -97,28 +97,30 @@ def columns_withheld(
 
 def data_read(core: CoalitionCore, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:
     """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
-    found = [
+    inputs = [
         _of_version(core, governance, core.holdings.get(i, Actuation)) for i in sorted(intent.body.inputs())
     ]
     behind = crossed_by(core, intent.id) if intent.member == core.identity.member else {}
-    for crossing in {each.origin: each for group in intent.body.classes for each in group.crossings}.values():
+    for crossing in {part.origin: part for group in intent.body.classes for part in group.crossings}.values():
         held = [
             version
             for slot in behind.get(crossing.origin, ())
             for version in core.coalitions.versions_in(slot)
         ]
-        own = [_of_version(there, there.holdings.governance() or governance, made) for there, made in held]
-        found += own or [data_of(governance, crossing.asset or "", crossing.state, ())]
-    return sorted(dict.fromkeys(found), key=lambda data: data.asset)
+        own = [_of_version(there, there.holdings.governance() or governance, twin) for there, twin in held]
+        inputs += own or [data_of(governance, crossing.asset or "", crossing.state, ())]
+    return sorted(dict.fromkeys(inputs), key=lambda data: data.asset)
 
 
-def _of_version(core: CoalitionCore, governance: Governance, made: VerifiedRecord[Actuation] | None) -> Data:
-    if made is None or made.header.governance is None:
+def _of_version(
+    core: CoalitionCore, governance: Governance, version: VerifiedRecord[Actuation] | None
+) -> Data:
+    if version is None or version.header.governance is None:
         return Data("", (), (), (), is_known=False)
-    names: Sequence[str] = made.body.content.columns
-    if not names and (permitted := read_version(made.body, core.holdings.get)):
+    names: Sequence[str] = version.body.content.columns
+    if not names and (permitted := read_version(version.body, core.holdings.get)):
         names = permitted.columns_kept()
-    return data_of(governance, made.body.asset, made.header.governance, names)
+    return data_of(governance, version.body.asset, version.header.governance, names)
 
 
 def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
@@ -131,13 +133,13 @@ def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
     for batch in batches:
         of_asset[batch.asset].append(batch)
     for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [batches]:
-        unnamed = ["Data whose name your node does not know" for each in some if not each.asset]
-        named = words.row([words.assets(each.asset for each in some if each.asset), *unnamed])
-        owners = words.row(sorted({owner for each in some for owner in each.owners}))
-        classes = words.row(map(words.name, sorted({name for each in some for name in each.classes})))
+        unnamed = ["Data whose name your node does not know" for data in some if not data.asset]
+        named = words.row([words.assets(data.asset for data in some if data.asset), *unnamed])
+        owners = words.row(sorted({owner for data in some for owner in data.owners}))
+        classes = words.row(map(words.name, sorted({name for data in some for name in data.classes})))
         yield f"{named}: {classes or 'unclassed'} data of {owners or 'unknown owners'}."
-        yield from _columns((each for each in some if each.is_known), "")
-        if lacking := [each for each in some if not each.is_known]:
+        yield from _columns((data for data in some if data.is_known), "")
+        if lacking := [data for data in some if not data.is_known]:
             which = f"For {words.assets(e.asset for e in lacking if e.asset) or 'some'}: " * (some != lacking)
             yield which + unknown
             yield from _columns(lacking, " that it may have")
@@ -149,7 +151,7 @@ def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
     replaced, guessed = dict[str, bool](), list[str]()
     for data in some:
         unclassed = {column_as_written(column): column for column, name in data.columns if not name}
-        guessed += (unclassed[each] for each in looking_personal(data.asset, unclassed))
+        guessed += (unclassed[column] for column in looking_personal(data.asset, unclassed))
         for column, name in data.columns:
             of_class[name] += [column] if column else []
             replaced[column] = replaced.get(column, True) and column in data.replaced
@@ -159,5 +161,5 @@ def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
             words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]
         )
         yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."
-    if guessed := [each for each in guessed if not replaced[each]]:
+    if guessed := [column for column in guessed if not replaced[column]]:
         yield f"These columns have no class, but their names look personal: {words.columns(guessed)}."

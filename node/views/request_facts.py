@@ -59,18 +59,18 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     limits, readers = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
     # Many outputs are described together, but only those that go to the same recipients.
     written: dict[tuple[str, ...], list[Data]] = {}
-    others = {each: _permits(each, own) for each, own in together(core, intent.id) if each is not core}
+    others = {other: _permits(other, twin) for other, twin in together(core, intent.id) if other is not core}
     for group, state, permitted in _outputs(core, governance, intent):
         permits = [(core, permitted)] if permitted else []
         permits += [(e, also) for e, some in others.items() if permitted and (also := some.get(group.asset))]
         data, gone = data_written(governance, group, state, permitted, read), columns_withheld(permits, read)
-        data = replace(data, columns=tuple(each for each in data.columns if each[0] not in gone))
-        to = tuple(_readers(core, governance, intent, group, state))
+        data = replace(data, columns=tuple(column for column in data.columns if column[0] not in gone))
+        to = tuple(_reader_lines(core, governance, intent, group, state))
         written.setdefault(to, []).append(data)
-        limits.append((group.asset, _limits([each for _, each in permits], gone, is_waiting=is_waiting)))
+        limits.append((group.asset, _duties([permit for _, permit in permits], gone, is_waiting=is_waiting)))
         readers.append((group.asset, to))
     beside = words.row(
-        words.name(each.name) for each, some in others.items() if not some or None in some.values()
+        words.name(other.name) for other, some in others.items() if not some or None in some.values()
     )
     unknown = "The request names no columns, so anything that is read may be in it."
     realm = intent.header.realm
@@ -121,14 +121,14 @@ def _outputs(
     if vote is not None and is_current and not missing_behind(core, vote):
         judged = _foreseen(core, vote.id) or judged
         claims = tuple(
-            Claim(index, each.outcome.mode, each.outcome.extent, each.state, each.outcome.obligations)
-            for index, each in enumerate(judged)
-            if each.outcome.mode.rank >= Mode.RESTRICT.rank
+            Claim(index, part.outcome.mode, part.outcome.extent, part.state, part.outcome.obligations)
+            for index, part in enumerate(judged)
+            if part.outcome.mode.rank >= Mode.RESTRICT.rank
         )
     permitted = {
         e.claim.index: e for e in permitted_classes(intent.body, (c for c in claims if c.index < len(groups)))
     }
-    states = dict(enumerate(each.state for each in judged)) | {i: e.claim.state for i, e in permitted.items()}
+    states = dict(enumerate(part.state for part in judged)) | {i: e.claim.state for i, e in permitted.items()}
     bare = GovernanceState(0, intent.header.realm, (intent.member,), intent.body.purpose, 0)
     return [
         (group, states.get(i) or _classed(governance, group.asset, bare), permitted.get(i))
@@ -158,7 +158,7 @@ def _foreseen(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]
         return ()
     judged = vote.body.judgements
     for _ in range(LIFT_SET_MAX):
-        granted = both(case.granted, supposing(need for each in judged for need in each.outcome.needs))
+        granted = both(case.granted, supposing(need for part in judged for need in part.outcome.needs))
         again = judge(replace(case, granted=granted)) if granted != case.granted else None
         if not isinstance(again, Judgement):
             break
@@ -166,20 +166,20 @@ def _foreseen(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]
     return judged
 
 
-def _limits(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
+def _duties(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
     """The duties of the step for one output. Only records of the result say whether it has met them."""
     if not permits:
         unknown = "Your node cannot tell, because it foresees no permit yet, even with all approvals."
         return [unknown if is_waiting else "Your node knows no permit to make it."]
-    terms = (term for each in permits for term in each.claim.obligations)
-    duties = [obligation_form(each).message or words.name(each.code) for each in terms]
+    terms = (term for permit in permits for term in permit.claim.obligations)
+    duties = [obligation_form(term).message or words.name(term.code) for term in terms]
     if withheld:
         duties.insert(0, f"leave out {words.columns(withheld)}")
     must, nothing = ("would have to", "Nothing would be") if is_waiting else ("has to", "Nothing has to be")
-    return [f"The step {must} {each}." for each in duties] or [f"{nothing} withheld or replaced."]
+    return [f"The step {must} {duty}." for duty in duties] or [f"{nothing} withheld or replaced."]
 
 
-def _readers(
+def _reader_lines(
     core: CoalitionCore,
     governance: Governance,
     intent: VerifiedRecord[Intent],
@@ -197,18 +197,20 @@ def _readers(
         yield "Nobody: the result is checked and then deleted."
         return
     yield f"{writer} stores it."
-    beside = [each.holdings.governance() for each in core.coalitions.present() if each is not core]
+    beside = [other.holdings.governance() for other in core.coalitions.present() if other is not core]
     others = [
         e for e in beside if writer == core.identity.member and e is not None and e.governs(group.asset)
     ]
     ruled = [([b.policy for b in e.bundles], _classed(e, group.asset, state)) for e in (governance, *others)]
-    partners = sorted({member for each in (governance, *others) for member in each.epoch.members} - {writer})
+    partners = sorted(
+        {member for rules in (governance, *others) for member in rules.epoch.members} - {writer}
+    )
     after: dict[str, list[str]] = {}
     for member in partners:
-        found = [releasable(policies, classed, member) for policies, classed in ruled]
-        if not any(each.withheld for each in found):
-            roles = words.row(words.name(name) for each in found for name in each.approvals)
-            is_each = any(each.each_version for each in found)
+        releases = [releasable(policies, classed, member) for policies, classed in ruled]
+        if not any(release.withheld for release in releases):
+            roles = words.row(words.name(name) for release in releases for name in release.approvals)
+            is_each = any(release.each_version for release in releases)
             what = f"of each version by a person of {writer}" if is_each else "of the copies"
             needs = f", with a separate approval {what} in the role {roles}" if roles else ""
             after.setdefault(needs, []).append(member)
@@ -216,6 +218,6 @@ def _readers(
         yield f"The rules let {words.row(members)} get a copy{needs}."
     if partners and not after:
         yield "The rules let no other member get a copy."
-    owners = [each for each in state.owners if each != writer]
+    owners = [owner for owner in state.owners if owner != writer]
     if after and owners and any(policy.releases for policies, _ in ruled for policy in policies):
         yield f"Other owners have to agree to copies: {words.row(owners)}."

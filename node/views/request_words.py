@@ -32,18 +32,18 @@ def row(items: Iterable[str], most: int = NAMED_MAX) -> str:
 
 
 def columns(spelled: Iterable[str]) -> str:
-    return row(name(column_as_written(each)) for each in spelled)
+    return row(name(column_as_written(column)) for column in spelled)
 
 
 def assets(ids: Iterable[str]) -> str:
     """Assets without the names of their writers. An extract has the name of its source."""
-    return row((name((source_of(each) or each).partition("/")[2]) for each in ids), ASSETS_MAX)
+    return row((name((source_of(asset) or asset).partition("/")[2]) for asset in ids), ASSETS_MAX)
 
 
 def subject(spiffe: str) -> str:
     """A SPIFFE id. A review can name any text as an author, and such a text stays a name."""
-    found = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
-    return f"{name(found[2])} of {found[1]}" if found else name(spiffe)
+    match = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
+    return f"{name(match[2])} of {match[1]}" if match else name(spiffe)
 
 
 def by_asset(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
@@ -52,8 +52,8 @@ def by_asset(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
     for asset, lines in asset_lines:
         for line in lines:
             of_line[line][asset] = None
-    every = len({asset for asset, _ in asset_lines})
-    return [line if len(some) == every else f"For {assets(some)}: {line}" for line, some in of_line.items()]
+    total = len({asset for asset, _ in asset_lines})
+    return [line if len(some) == total else f"For {assets(some)}: {line}" for line, some in of_line.items()]
 
 
 def parts(lines: Sequence[str]) -> list[list[Any]]:

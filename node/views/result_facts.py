@@ -37,12 +37,12 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
     Raises:
         Refused: as `target_of` and `results_of`.
     """
-    made = held_version(core, target_of(core, name))
-    results, governance, body = results_of(core, made), governance_in(core), made.body
-    state, intent = made.header.governance, core.holdings.get(body.intent, Intent)
+    version = held_version(core, target_of(core, name))
+    results, governance, body = results_of(core, version), governance_in(core), version.body
+    state, intent = version.header.governance, core.holdings.get(body.intent, Intent)
     part = f", partition {words.name(body.partition)}" * bool(body.partition)
     rows = f"{body.content.rows:,} rows, " * bool(body.content.columns)
-    own = [data_of(governance, body.asset, state, body.content.columns)] if state else []
+    written = [data_of(governance, body.asset, state, body.content.columns)] if state else []
     read = data_read(core, governance, intent) if intent else []
     unknown = "No record names the columns."
     content = PADDED.get(body.content.media_type, f"{rows}{body.content.size:,} bytes")
@@ -51,13 +51,13 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
         **question,
         "Result": [
             f"Version {body.generation} of {words.assets([body.asset])}{part}: {content}.",
-            *_newer(core, made),
-            *_guessable(core, made),
+            *_newer_version_lines(core, version),
+            *_unsalted_lines(core, version),
         ],
-        "Who gets it": [_recipient(core, each) for each in results],
+        "Who gets it": [_recipient_line(core, result) for result in results],
         "Purpose": [words.name(state.purpose)] if state else [],
-        "Data in it": [*described(own, unknown)],
-        "Withheld or replaced": [*dict.fromkeys(_limits(core, made, read))]
+        "Data in it": [*described(written, unknown)],
+        "Withheld or replaced": [*dict.fromkeys(_duty_lines(core, version, read))]
         or ["No rule asked for anything to be withheld or replaced."],
         "Data read": [*described(read, unknown)],
         "Code": code_lines(core, intent) if intent else [],
@@ -70,45 +70,45 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
         known = [data for data in read if data.asset]
         facts["Data read"] = ["The table that your site offers.", *described(known, unknown)]
     return {
-        "version": made.id.hex(),
+        "version": version.id.hex(),
         "digest": body.content.digest.hex(),
         "facts": [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()],
-        "ended": why_no_look(core, made),
+        "ended": why_no_look(core, version),
     }
 
 
-def _newer(core: CoalitionCore, made: VersionRecord) -> Iterator[str]:
-    slot = filed_as(made.body.asset, made.header.realm), made.body.partition
+def _newer_version_lines(core: CoalitionCore, version: VersionRecord) -> Iterator[str]:
+    slot = filed_as(version.body.asset, version.header.realm), version.body.partition
     results = (
         e for head in core.store.heads(*slot, coalition=core.coalition) for e in results_in(core, head)
     )
-    newest = next((each.made.body.generation for each in results if each.state == "waiting"), 0)
-    if newest > made.body.generation:
+    newest = next((result.made.body.generation for result in results if result.state == "waiting"), 0)
+    if newest > version.body.generation:
         yield f"A newer version waits: version {newest}."
 
 
-def _guessable(core: CoalitionCore, made: VersionRecord) -> Iterator[str]:
-    if made.body.content.salted:
+def _unsalted_lines(core: CoalitionCore, version: VersionRecord) -> Iterator[str]:
+    if version.body.content.salted:
         return
     yield "Its digest is not salted: every member can confirm a guess at its content, also if you decline."
     if core.holdings.edition < Edition.FIFTH:
         yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
 
 
-def _everybody(core: CoalitionCore, made: VersionRecord) -> str:
+def _everybody(core: CoalitionCore, version: VersionRecord) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
-    members = {member for holder, _ in with_twins(core, made) for member in holder.holdings.epoch.members}
+    members = {member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members}
     others = words.row(sorted(members - {core.identity.member}))
     return f"other member (now {others or 'none'})"
 
 
-def _recipient(core: CoalitionCore, result: Result) -> str:
+def _recipient_line(core: CoalitionCore, result: Result) -> str:
     who, lacks = (
         f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to,
         result.lacks,
     )
-    missing = [*(f"an approval in the role {words.name(each)}" for each in lacks.approvals)]
-    missing += (f"the agreement of {each}" for each in lacks.owners)
+    missing = [*(f"an approval in the role {words.name(role)}" for role in lacks.approvals)]
+    missing += (f"the agreement of {owner}" for owner in lacks.owners)
     if result.state == "waiting" and not missing:
         return f"{who} gets no copy yet: {'; '.join(cause.message for cause in result.causes)}."
     return {
@@ -118,11 +118,11 @@ def _recipient(core: CoalitionCore, result: Result) -> str:
     }.get(result.state, f"{who} gets no copy: {result.reason}.")
 
 
-def _limits(core: CoalitionCore, made: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
+def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
-    records = [(core, made), *core.coalitions.twins(core, made)]
-    permits = [(e, found) for e, twin in records if (found := read_version(twin.body, e.holdings.get))]
-    own = [term for _, each in permits for term in each.claim.obligations]
+    records = [(core, version), *core.coalitions.twins(core, version)]
+    permits = [(e, output) for e, twin in records if (output := read_version(twin.body, e.holdings.get))]
+    own = [term for _, permit in permits for term in permit.claim.obligations]
     if withheld := columns_withheld(permits, read):
         yield f"The step had to leave out {words.columns(withheld)}."
     for obligation in (
@@ -144,36 +144,38 @@ def _limits(core: CoalitionCore, made: VersionRecord, read: Sequence[Data]) -> I
 
 def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any]:
     """A result for the page: also its signed record, the answers for each recipient, and a key's credentials for it."""
-    said = result_details(core, name)
-    made, governance = held_version(core, bytes.fromhex(said["version"])), governance_in(core)
+    details = result_details(core, name)
+    version, governance = held_version(core, bytes.fromhex(details["version"])), governance_in(core)
     copies = [
         {
-            "to": each.to,
-            "named": f"every {_everybody(core, made)}" if each.to == EVERYBODY else each.to,
-            "state": each.state,
-            "lacks": each.lacks.approvals,
+            "to": result.to,
+            "named": f"every {_everybody(core, version)}" if result.to == EVERYBODY else result.to,
+            "state": result.state,
+            "lacks": result.lacks.approvals,
             "answers": [
                 {
                     "record": record.id.hex(),
                     "declines": record.body.claim == COPY_DECLINED,
                     **author_of(core, record),
                 }
-                for record, classes in answers(core.holdings, governance, made, each.to, core.clock.now())
+                for record, classes in answers(
+                    core.holdings, governance, version, result.to, core.clock.now()
+                )
                 if classes
             ],
         }
-        for each in results_of(core, made)
+        for result in results_of(core, version)
     ]
     credentials = [
-        {"credential": each.id.hex(), "member": each.member, "subject": each.body.subject, "classes": classes}
-        for each in (credentials_for(core, public) if public else ())
-        if (classes := classes_to_look(core, made, each))
+        {"credential": held.id.hex(), "member": held.member, "subject": held.body.subject, "classes": classes}
+        for held in (credentials_for(core, public) if public else ())
+        if (classes := classes_to_look(core, version, held))
     ]
-    record = base64.b64encode(made.record.encoded()).decode()
+    record = base64.b64encode(version.record.encoded()).decode()
     return {
-        **said,
+        **details,
         "record": record,
         "copies": copies,
         "credentials": credentials,
-        "is_answer": is_answer(made.body.asset),
+        "is_answer": is_answer(version.body.asset),
     }

@@ -98,13 +98,17 @@ def _named(core: CoalitionCore, name: str) -> Generator[None, None, _UseSubject]
     if known and not partition:
         return _UseSubject(asset)
     if known:
-        found: set[bytes] = set()
+        ids: set[bytes] = set()
         for page in _versions(core, asset):
-            found |= {row.id for row in page if (made := row.read(Actuation)) and made.partition == partition}
+            ids |= {row.id for row in page if (body := row.read(Actuation)) and body.partition == partition}
             yield
-        if found:
-            return _UseSubject(asset, partition, frozenset(found))
-    elif _readers(core, asset, Period()) or core.store.observations(asset) or _is_offered_file(core, asset):
+        if ids:
+            return _UseSubject(asset, partition, frozenset(ids))
+    elif (
+        _audit_readers(core, asset, Period())
+        or core.store.observations(asset)
+        or _is_offered_file(core, asset)
+    ):
         return _UseSubject(asset)
     target = target_of(core, name)
     record = core.holdings.get(target)
@@ -148,10 +152,17 @@ def _copies(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str, Obs
 def _approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
     named = approvals_named(copy)
-    made = core.holdings.get(version, Actuation) if named else None
-    records = [(core, made), *core.coalitions.twins(core, made)] if made is not None else []
-    said = ((c, each) for c, twin in records for each in c.holdings.about(twin.id) if each.id.hex() in named)
-    return sorted({getattr(credential_of(c, each), "subject", each.member) for c, each in said})
+    record = core.holdings.get(version, Actuation) if named else None
+    records = [(core, record), *core.coalitions.twins(core, record)] if record is not None else []
+    approvals = (
+        (c, approval)
+        for c, twin in records
+        for approval in c.holdings.about(twin.id)
+        if approval.id.hex() in named
+    )
+    return sorted(
+        {getattr(credential_of(c, approval), "subject", approval.member) for c, approval in approvals}
+    )
 
 
 def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
@@ -160,8 +171,8 @@ def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
         body = (
             row.read(Observation) if (row.kind, row.member) == ("observation", core.identity.member) else None
         )
-        if body is not None and body.claim == LOOKED and (said := core.holdings.get(row.id)) is not None:
-            yield row.at, getattr(credential_of(core, said), "subject", row.member)
+        if body is not None and body.claim == LOOKED and (look := core.holdings.get(row.id)) is not None:
+            yield row.at, getattr(credential_of(core, look), "subject", row.member)
 
 
 # Uses
@@ -177,25 +188,25 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         Refused: `not_found`, with the nearest name.
     """
     named = yield from _named(core, name)
-    found = _UsesCollector(core, named, period)
+    tally = _UsesCollector(core, named, period)
     readers: set[int] = set()
     for page in _versions(core, named.asset):
         for row in page:
-            found.add_version(row)
+            tally.add_version(row)
         readers |= core.store.readers(row.id for row in page)
         yield None
     places = sorted(readers)
     for first in range(0, len(places), PORTION):
         for row in core.store.at_places(places[first : first + PORTION]):
-            found.add_reader(row)
+            tally.add_reader(row)
         yield None
-    yield from found.add_requests()
+    yield from tally.add_requests()
     for page in in_portions(partial(core.store.filed, keys_subject(named.asset))):
         for row in page:
-            found.keys.add_giving(row)
+            tally.keys.add_giving(row)
         yield None
-    rows = sorted(found.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
-    copies = sorted(found.copies, key=lambda row: (row["at"], row["to"]), reverse=True)
+    rows = sorted(tally.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
+    copies = sorted(tally.copies, key=lambda row: (row["at"], row["to"]), reverse=True)
     yield {
         "asset": named.asset,
         "partition": named.partition,
@@ -203,10 +214,14 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         "uses_more": max(0, len(rows) - LISTED_MAX),
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
-        "looks": sorted(found.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
-        "looks_more": max(0, len(found.looks) - LISTED_MAX),
-        "keys": found.keys.listed(),
-        "unknown": [*_unrecorded(core, named.asset, period), *found.unknown(copies), *_let_cross(core)],
+        "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
+        "looks_more": max(0, len(tally.looks) - LISTED_MAX),
+        "keys": tally.keys.listed(),
+        "unknown": [
+            *_unrecorded(core, named.asset, period),
+            *tally.unknown(copies),
+            *_crossing_note(core),
+        ],
     }
 
 
@@ -236,21 +251,21 @@ class _UsesCollector:
 
     def add_version(self, row: FiledRecord) -> None:
         """Read a version of the asset, and the records of its copies and of looks at it."""
-        made = row.read(Actuation)
-        if made is None:
+        body = row.read(Actuation)
+        if body is None:
             return
         self._versions.add(row.id)
-        self._unbound += made.content.bound_by == "nothing"
+        self._unbound += body.content.bound_by == "nothing"
         if self._named.has([row.id]):
-            self.keys.add_version(row, made, self._person(made.metering.authority)[0] if made.seal else "")
+            self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
         for at, member, copy in _copies(self._core, row.id) if self._named.has([row.id]) else ():
             if at in self._period:
                 self.copies.append(
                     {
                         "to": member,
                         "at": at,
-                        "partition": made.partition,
-                        "generation": made.generation,
+                        "partition": body.partition,
+                        "generation": body.generation,
                         "actuation": row.id.hex(),
                         "approved_by": _approvers(self._core, row.id, copy),
                     }
@@ -258,7 +273,7 @@ class _UsesCollector:
         for at, who in _looks(self._core, row.id) if self._named.has([row.id]) else ():
             if at in self._period:
                 self.looks.append(
-                    {"who": who, "at": at, "partition": made.partition, "generation": made.generation}
+                    {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
 
     def add_reader(self, row: FiledRecord) -> None:
@@ -269,26 +284,26 @@ class _UsesCollector:
             self._add_result(row)
 
     def _add_result(self, row: FiledRecord) -> None:
-        made, heading = row.read(Actuation), row.read_header()
-        if made is None or heading is None or heading.outcome not in ("promoted", "staged"):
+        version, heading = row.read(Actuation), row.read_header()
+        if version is None or heading is None or heading.outcome not in ("promoted", "staged"):
             return
-        if self._requests.get(made.intent) is not None:
+        if self._requests.get(version.intent) is not None:
             # It is not needed any more, and many are large.
-            self._requests[made.intent] = None
-        elif made.intent not in self._requests and row.member == self._core.identity.member:
-            self._unasked[made.intent] = row.at
-        key = (made.intent, made.asset)
-        if key in self._counted or not self._named.has(made.inputs):
+            self._requests[version.intent] = None
+        elif version.intent not in self._requests and row.member == self._core.identity.member:
+            self._unasked[version.intent] = row.at
+        key = (version.intent, version.asset)
+        if key in self._counted or not self._named.has(version.inputs):
             return
         self._counted.add(key)
         if row.at in self._period:
             purpose = heading.governance.purpose if heading.governance is not None else ""
-            self._count(row, made.intent, made.metering.authority, purpose, made.asset)
+            self._count(row, version.intent, version.metering.authority, purpose, version.asset)
 
     def add_requests(self) -> Iterator[None]:
         """Add the steps that could read the asset and have no result here."""
-        made = {intent for intent, _ in self._counted}
-        open_requests = [row for row in self._requests.values() if row is not None and row.id not in made]
+        done = {intent for intent, _ in self._counted}
+        open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
         wanted = self._named.wanted or self._versions
         for number, row in enumerate(open_requests):
             asked = row.read(Intent)
@@ -393,7 +408,7 @@ def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
     ]
     newest = max(votes, key=lambda vote: vote.t, default=None)
     return newest is not None and any(
-        each.outcome.mode in ("execute", "restrict") for each in newest.judgements
+        judgement.outcome.mode in ("execute", "restrict") for judgement in newest.judgements
     )
 
 
@@ -419,7 +434,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
     old: dict[str, OutOfDate] = {}
     yield from _add_all_old(old, ((core, version) for version in sorted(versions)), period)
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
-        yield from _add_all_old(old, ((each.holder, each.row.id) for each in portion if each.is_new), period)
+        yield from _add_all_old(old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period)
         for descendant in portion:
             if descendant.made.asset != named.asset and descendant.row.at in period:
                 _add_made(
@@ -435,10 +450,10 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
         "out_of_date": list(old.values()),
         "unknown": [
             *_unrecorded(core, named.asset, period),
-            *_beyond(rows.values()),
-            *_let_cross(core),
+            *_copies_note(rows.values()),
+            *_crossing_note(core),
             *[NOT_REACHED] * bool(old),
-            *[_OF_OTHERS] * any(each["member"] != core.identity.member for each in old.values()),
+            *[_OF_OTHERS] * any(entry["member"] != core.identity.member for entry in old.values()),
         ],
     }
 
@@ -446,7 +461,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
 def _add_all_old(
     rows: dict[str, OutOfDate], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
-    reported = (each for each in versions if each[0].holdings.adverse_about({each[1]}))
+    reported = (pair for pair in versions if pair[0].holdings.adverse_about({pair[1]}))
     for number, (core, version) in enumerate(reported, 1):
         _add_old(rows, core, version, period)
         if number % WEIGHED_TOGETHER == 0:
@@ -455,36 +470,41 @@ def _add_all_old(
 
 def _add_old(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
-    made = (
+    actuation = (
         core.holdings.get(version, Actuation)
         if out_of_date(core.holdings, version, core.clock.now())
         else None
     )
-    if made is None or made.header.at not in period:
+    if actuation is None or actuation.header.at not in period:
         return
-    records = [(core, version), *((each, twin.id) for each, twin in core.coalitions.twins(core, made))]
-    copied = {member for each, i in records for _, member, _ in _copies(each, i)}
-    readers = ((each, row) for each, i in records for row in each.store.at_places(each.store.readers([i])))
-    had = {row.member for each, row in readers if row.kind != "intent" or may_have_run(each, row)}
+    records = [
+        (core, version),
+        *((holder, twin.id) for holder, twin in core.coalitions.twins(core, actuation)),
+    ]
+    copied = {member for holder, i in records for _, member, _ in _copies(holder, i)}
+    readers = (
+        (holder, row) for holder, i in records for row in holder.store.at_places(holder.store.readers([i]))
+    )
+    had = {row.member for holder, row in readers if row.kind != "intent" or may_have_run(holder, row)}
     in_exchange, in_store = (
         [
             record
             for holder, twin in records
-            for record in deletions(holder.holdings, twin, made.member, place)
+            for record in deletions(holder.holdings, twin, actuation.member, place)
         ]
         for place in (EXCHANGE, STORE)
     )
     # A restored node also looks for copies that it may have forgotten, and signs that it found none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
-    asset, none = made.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
-    found = rows.setdefault(
-        asset, cast("OutOfDate", {"asset": asset, "member": made.member, "had": [], **none})
+    asset, none = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
+    entry = rows.setdefault(
+        asset, cast("OutOfDate", {"asset": asset, "member": actuation.member, "had": [], **none})
     )
-    found["had"] = sorted({*found["had"], made.member, *copied, *had})
-    found["versions"] += 1
-    found["copied"] += was_copied
-    found["copies_deleted"] += was_copied and bool(in_exchange)
-    found["deleted"] += bool(in_store)
+    entry["had"] = sorted({*entry["had"], actuation.member, *copied, *had})
+    entry["versions"] += 1
+    entry["copied"] += was_copied
+    entry["copies_deleted"] += was_copied and bool(in_exchange)
+    entry["deleted"] += bool(in_store)
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,45 +530,45 @@ def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[
     Args:
         known: the assets of the first versions, by their ids.
     """
-    nearest = [each for version, asset in known.items() for each in _used_as(core, version, asset)]
-    steps, found, seen = 0, list[_Descendant](), set[object](known)
+    nearest = [use for version, asset in known.items() for use in _used_as(core, version, asset)]
+    steps, portion, seen = 0, list[_Descendant](), set[object](known)
     while nearest:
         steps += 1
         further: list[tuple[CoalitionCore, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
             for row in chain.from_iterable(in_portions(partial(holder.store.made_from, used))):
-                made = row.read(Actuation)
-                if made is None:
+                body = row.read(Actuation)
+                if body is None:
                     continue
                 # An own version may have a record in several coalitions.
                 is_own = row.member == core.identity.member
-                key = (made.asset, made.partition, made.generation) if is_own else row.id
+                key = (body.asset, body.partition, body.generation) if is_own else row.id
                 is_new = seen.isdisjoint((key, row.id))
-                found.append(_Descendant(holder, row, made, source, steps, is_new))
+                portion.append(_Descendant(holder, row, body, source, steps, is_new))
                 if is_new:
                     seen.add(key)
-                    further += _used_as(holder, row.id, made.asset)
-            if len(found) >= PORTION or number % PORTION == 0:
-                yield found
-                found = []
+                    further += _used_as(holder, row.id, body.asset)
+            if len(portion) >= PORTION or number % PORTION == 0:
+                yield portion
+                portion = []
         nearest = further
-    yield found
+    yield portion
 
 
 def _used_as(core: CoalitionCore, version: bytes, asset: str) -> Iterator[tuple[CoalitionCore, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
-    made = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
-    if made is not None and (slot := slot_of(made)) is not None:
-        yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, made))
+    record = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
+    if record is not None and (slot := slot_of(record)) is not None:
+        yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, record))
         yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
 
 
 def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant, copied: Iterable[str]) -> None:
     asset = descendant.made.asset
-    found = rows.get(asset)
-    if found is None:
-        found = rows[asset] = {
+    entry = rows.get(asset)
+    if entry is None:
+        entry = rows[asset] = {
             "asset": asset,
             "member": descendant.row.member,
             "steps": descendant.steps,
@@ -558,15 +578,15 @@ def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant, copied: Iterab
             "actuation": "",
             "copied_to": [],
         }
-    if descendant.source not in (asset, *found["inputs"]):
-        found["inputs"].append(descendant.source)
-    found["versions"] += descendant.is_new
-    if descendant.row.at >= found["last"]:
-        found["last"], found["actuation"] = descendant.row.at, descendant.row.id.hex()
-    found["copied_to"] = sorted({*found["copied_to"], *copied})
+    if descendant.source not in (asset, *entry["inputs"]):
+        entry["inputs"].append(descendant.source)
+    entry["versions"] += descendant.is_new
+    if descendant.row.at >= entry["last"]:
+        entry["last"], entry["actuation"] = descendant.row.at, descendant.row.id.hex()
+    entry["copied_to"] = sorted({*entry["copied_to"], *copied})
 
 
-def _beyond(rows: Iterable[MadeFrom]) -> Iterator[str]:
+def _copies_note(rows: Iterable[MadeFrom]) -> Iterator[str]:
     partners = sorted({_partner(member) for row in rows for member in row["copied_to"]})
     if partners:
         yield (
@@ -575,11 +595,13 @@ def _beyond(rows: Iterable[MadeFrom]) -> Iterator[str]:
         )
 
 
-def _let_cross(core: CoalitionCore) -> Iterator[str]:
+def _crossing_note(core: CoalitionCore) -> Iterator[str]:
     """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
-    own = (each.body for each in core.holdings.every(Transition) if each.member == core.identity.member)
-    others = {each.to for each in own if each.type == "cross"} - {each.coalition for each in core.coalitions}
-    if names := sorted(short(each) for each in others if each is not None):
+    own = (record.body for record in core.holdings.every(Transition) if record.member == core.identity.member)
+    others = {body.to for body in own if body.type == "cross"} - {
+        other.coalition for other in core.coalitions
+    }
+    if names := sorted(short(coalition) for coalition in others if coalition is not None):
         yield (
             f"You have agreed that data cross into other coalitions: {first_of(names)}. Uses, results and copies"
             " there are known only to their members."
@@ -589,7 +611,7 @@ def _let_cross(core: CoalitionCore) -> Iterator[str]:
 # Uses that have no record
 
 
-def _readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
+def _audit_readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
     """The assets that steps under observation made from an asset."""
     rows = ((row, seen_in(row)) for row in core.store.observations() if row.asset)
     return sorted(
@@ -606,7 +628,7 @@ def _readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
 def _unrecorded(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
     name, observed, governance = named_here(core, asset), core.observed(), core.holdings.governance()
-    readers = [named_here(core, each) for each in _readers(core, asset, period)]
+    readers = [named_here(core, reader) for reader in _audit_readers(core, asset, period)]
     until = max((row.updated for row in core.store.observations("")), default=0)
     if _is_offered_file(core, asset):
         yield f"Answers from the file that is offered as {name} are left out. At the site, `comity offer` lists them."

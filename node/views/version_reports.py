@@ -20,9 +20,11 @@ SAID_MAX: Final = 200
 
 def said_of(core: CoalitionCore, target: bytes) -> VersionReports:
     """The reports for and against a version that this node holds, and whether each counts."""
-    made = held_version(core, target)
-    against, _ = adverse_to({made.id}, core.holdings)
-    favourable = [r for r in core.holdings.about(made.id) if r.header.kind in ("verification", "observation")]
+    version = held_version(core, target)
+    against, _ = adverse_to({version.id}, core.holdings)
+    favourable = [
+        r for r in core.holdings.about(version.id) if r.header.kind in ("verification", "observation")
+    ]
     back = core.holdings.adverse_about({record.id for record in favourable})
     withdrawn = revoked_by((*against.values(), *back))
     rows: list[VersionReport] = []
@@ -41,19 +43,19 @@ def said_of(core: CoalitionCore, target: bytes) -> VersionReports:
                 "cause": OUT_OF_DATE if says_out_of_date(report.body) else "",
                 "counts": is_report(report)
                 and report.id not in withdrawn
-                and report_counts(core, report, made),
+                and report_counts(core, report, version),
                 "withdrawn": report.id in withdrawn,
             }
         )
-    states = taken_back(core.holdings, made)
+    states = taken_back(core.holdings, version)
     # Many reports with late dates must not displace those that count.
     rows.sort(key=lambda row: (row["counts"], row["at"], row["record"]))
     listed = sorted(rows[-SAID_MAX:], key=lambda row: (row["at"], row["record"]))
     return {
-        "actuation": made.id.hex(),
-        "asset": made.body.asset,
-        "partition": made.body.partition,
-        "generation": made.body.generation,
-        "state": min(states, default=made.header.outcome or ""),
+        "actuation": version.id.hex(),
+        "asset": version.body.asset,
+        "partition": version.body.partition,
+        "generation": version.body.generation,
+        "state": min(states, default=version.header.outcome or ""),
         "said": listed,
     }

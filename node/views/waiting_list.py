@@ -62,8 +62,8 @@ def shortened(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[Wait
 
 def everything(core: CoalitionCore) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
-    rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_results(core)]
-    rows += _left_out(core)
+    rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_result_rows(core)]
+    rows += _unreviewed_rows(core)
     for tracked in core.requester.under_way():
         if tracked.standing not in UNDECIDED:
             continue
@@ -71,7 +71,7 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
         row: dict[str, Any] = {
             **intent_row(core, tracked.intent),
             "causes": with_modes(core, standing.causes),
-            "needs": [_needed(core, need, tracked.intent) for need in standing.needs],
+            "needs": [_need_row(core, need, tracked.intent) for need in standing.needs],
             "votes": standing.votes,
             "asks": tracked.asks,
             # Asking again does not bring back a member that has left.
@@ -84,7 +84,7 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
         row = {
             **intent_row(core, asked),
             "causes": known["causes"],
-            "needs": [_needed(core, need, asked) for need in needs],
+            "needs": [_need_row(core, need, asked) for need in needs],
             "votes": known["votes"],
             "asks": 0,
             "goes_on_by_itself": False,
@@ -93,34 +93,34 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
     return rows
 
 
-def _left_out(core: CoalitionCore) -> Iterator[WaitingSummary]:
+def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The outputs that permits have left out for a review, in rows like those of waiting intents."""
-    for asked in (each for each in core.asked_of_people.own() if not is_open(core, each)):
+    for asked in (intent for intent in core.asked_of_people.own() if not is_open(core, intent)):
         is_recent = core.clock.now() < asked.body.expires
         left = left_unreviewed(core, asked) if is_recent and standing_of(core, asked) == "permitted" else {}
         if not left:
             core.asked_of_people.forget(asked)
             continue
         row, named = intent_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
-        needs = (each for asset, need in named for each in needs_told(core, asked, [need], asset=asset))
-        told: dict[str, Any] = {
+        needs = (term for asset, need in named for term in needs_told(core, asked, [need], asset=asset))
+        entry: dict[str, Any] = {
             **row,
             "intent": "",
             "standing": "deferred",
-            "assets": [each for each in row["assets"] if each["asset"] in left],
+            "assets": [output for output in row["assets"] if output["asset"] in left],
             "causes": [],
             "needs": [
-                {**_needed(core, each, asked), "message": f"{each.message}, then run the step again"}
-                for each in needs
+                {**_need_row(core, need, asked), "message": f"{need.message}, then run the step again"}
+                for need in needs
             ],
             "votes": {},
             "asks": 0,
             "goes_on_by_itself": False,
         }
-        yield cast("WaitingSummary", told)
+        yield cast("WaitingSummary", entry)
 
 
-def _results(core: CoalitionCore) -> Iterator[WaitingSummary]:
+def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
     of_asset: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
     for result in sorted(
@@ -132,19 +132,19 @@ def _results(core: CoalitionCore) -> Iterator[WaitingSummary]:
     for asset, versions in of_asset.items():
         more = " (more versions wait: `comity release list`)" * (len(versions) > RESULTS_MAX)
         for version, results in islice(versions.items(), RESULTS_MAX):
-            made = results[0].made
-            if (asked := core.holdings.get(made.body.intent, Intent)) is None:
+            record = results[0].made
+            if (asked := core.holdings.get(record.body.intent, Intent)) is None:
                 continue
-            slot = made.body
+            slot = record.body
             needs: list[WaitingNeed] = []
-            for to, name in ((each.to, name) for each in results for name in each.lacks.approvals):
+            for to, name in ((result.to, name) for result in results for name in result.lacks.approvals):
                 whom = "every member" if to == EVERYBODY else to
-                said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
+                text = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
                 if is_answer(asset):
-                    said = f"the answer to a question of {whom} needs an approval in the role {name}{more}"
+                    text = f"the answer to a question of {whom} needs an approval in the role {name}{more}"
                     about["question"] = asked.body.code.digest.hex()
-                term = TermForm("copy_not_approved", dict(about), message=said)
+                term = TermForm("copy_not_approved", dict(about), message=text)
                 needs.append(
                     {
                         **plain_term(term),
@@ -155,7 +155,7 @@ def _results(core: CoalitionCore) -> Iterator[WaitingSummary]:
                 **intent_row(core, asked),
                 "intent": "",
                 "version": version,
-                "at": made.header.at,
+                "at": record.header.at,
                 "standing": "deferred",
                 "assets": [
                     {
@@ -177,9 +177,9 @@ def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
     return row["at"], row["intent"], row["run"], row["step"]
 
 
-def _needed(core: CoalitionCore, need: TermForm, asked: AnyRecord) -> WaitingNeed:
+def _need_row(core: CoalitionCore, need: TermForm, asked: AnyRecord) -> WaitingNeed:
     about = core.holdings.about(asked.id) if need.code == "tier" else ()
-    is_measured = any(isinstance(each.body, Attestation) for each in about)
+    is_measured = any(isinstance(record.body, Attestation) for record in about)
     higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
     return {**plain_term(need), "deed": higher if is_measured else deed_for(need, asked.id.hex())}
 
@@ -195,14 +195,14 @@ def told_apart(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingI
             same[_slots_made(record.body)].append(row["intent"])
     apart: dict[str, frozenset[bytes]] = {}
     for intents in same.values():
-        shared = frozenset[bytes].intersection(*(reads[each] for each in intents))
-        apart |= {each: reads[each] - shared for each in intents}
-    told: list[WaitingIntent] = []
+        shared = frozenset[bytes].intersection(*(reads[intent] for intent in intents))
+        apart |= {intent: reads[intent] - shared for intent in intents}
+    entries: list[WaitingIntent] = []
     for row in rows:
-        own = apart.get(row["intent"], frozenset())
-        named = [_version(core, each) for each in sorted(own)[:INPUTS_LISTED_MAX]]
-        told.append({**row, "inputs_differ": named, "inputs_differ_more": len(own) - len(named)})
-    return told
+        differing = apart.get(row["intent"], frozenset())
+        named = [_version(core, version) for version in sorted(differing)[:INPUTS_LISTED_MAX]]
+        entries.append({**row, "inputs_differ": named, "inputs_differ_more": len(differing) - len(named)})
+    return entries
 
 
 def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
@@ -211,8 +211,8 @@ def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
 
 def _version(core: CoalitionCore, actuation: bytes) -> NamedVersion:
     """A version in short. It has no name if this node does not hold the actuation."""
-    made = core.holdings.get(actuation, Actuation)
-    body = made.body if made is not None else None
+    version = core.holdings.get(actuation, Actuation)
+    body = version.body if version is not None else None
     return {
         "actuation": actuation.hex(),
         "asset": body.asset if body is not None else "",
@@ -243,11 +243,11 @@ def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], 
         vote = own_vote(core, record.id)
         if vote is None or mode_of(vote) != str(Mode.DEFER) or departed_owners(core, vote):
             continue
-        given = classes_approved(core, record)
+        approved = classes_approved(core, record)
         needs = [
             need
-            for need in union(*(each.outcome.needs for each in vote.body.judgements))
-            if _is_for_people(core, record, need, given)
+            for need in union(*(judgement.outcome.needs for judgement in vote.body.judgements))
+            if _is_for_people(core, record, need, approved)
         ]
         if needs:
             wanted.append((record, needs_told(core, record, map(need_form, needs))))
@@ -255,20 +255,20 @@ def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], 
 
 
 def _is_for_people(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, given: frozenset[str]
+    core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
     """Whether this organization's people can meet a need, by an approval or by a review of the code."""
     name, own = str(need.parameters.get("class")), core.identity.member
     if need.code != CODE_REVIEW:
-        return need.code == "approval" and name not in given and _may_issue(core, name)
+        return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:
         return need.parameters["member"] == own
     held = (
-        each
-        for each in core.holdings.every(Credential)
-        if each.member == own and "approve" in each.body.actions
+        record
+        for record in core.holdings.every(Credential)
+        if record.member == own and "approve" in record.body.actions
     )
-    return any(review_helps(core, intent, each.id) for each in held)
+    return any(review_helps(core, intent, record.id) for record in held)
 
 
 def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
@@ -282,13 +282,13 @@ def _may_issue(core: CoalitionCore, authority_class: str) -> bool:
 
 def classes_approved(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> frozenset[str]:
     """The authority classes, with wider ones, for which this organization's people approved an intent."""
-    given = {
-        each
+    classes = {
+        name
         for record in approvals_of(core, intent)
         if record.member == core.identity.member and not why_not_counted(core, record, intent)
-        for each in getattr(credential_of(core, record), "classes", ())
+        for name in getattr(credential_of(core, record), "classes", ())
     }
-    return classes_held(core, given)
+    return classes_held(core, classes)
 
 
 def unasked(core: CoalitionCore, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
@@ -312,12 +312,12 @@ def _unasked(core: CoalitionCore, held: HeldRun, step: HeldStep) -> WaitingSumma
         # The generation is known only when the step is asked for.
         "assets": [
             {
-                "asset": each["asset"],
-                "items": each["items"],
-                "partitions": each["partitions"],
+                "asset": output["asset"],
+                "items": output["items"],
+                "partitions": output["partitions"],
                 "generations": [],
             }
-            for each in step.assets
+            for output in step.assets
         ],
         "causes": with_modes(core, step.causes),
         "needs": [{**plain_term(cause), "deed": deed_for(cause, "")} for cause in step.causes],

@@ -145,10 +145,13 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         asked = asked and replace(asked, column=column)
     else:
         asked = _by_id(core, name) or _by_name(core, name)
-    if asked is None or _is_of_others(core, asked):
+    if asked is None or _is_known_elsewhere(core, asked):
         raise _not_found(core, name)
     shown = asked.intents[:INTENTS_MAX]
-    intents = [_told(core, asked, record, *code) for record, code in zip(shown, _codes(asked), strict=False)]
+    intents = [
+        _explain(core, asked, record, *code)
+        for record, code in zip(shown, _code_history(asked), strict=False)
+    ]
     if asked.kind == "run":
         # People read a run from its first step on.
         intents.reverse()
@@ -159,44 +162,46 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         "name": asked.name,
         "partition": asked.partition,
         "column": asked.column,
-        "column_stored": _is_stored(core, asked),
+        "column_stored": _is_column_stored(core, asked),
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
-        "wrong": _wrong(core, asked.made or asked.head),
+        "wrong": _wrong_details(core, asked.made or asked.head),
         "marks": _marks(core, newest),
         "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
-        "unvouched": [plain_term(cause_form(each)) for each in unvouched],
+        "unvouched": [plain_term(cause_form(cause)) for cause in unvouched],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
         "observed": asked.kind == "asset" and core.observed().covers(asked.name),
         "intents": intents,
         "intents_more": len(asked.intents) - len(shown),
         "unasked": unasked(core, [asked.held] if asked.held is not None else []),
-        "refused": _refused(core, asked),
+        "refused": _bridge_refusals(core, asked),
         "member": core.identity.member,
         "realm": usual_realm(core),
         "now": core.clock.now(),
     }
 
 
-def _is_stored(core: CoalitionCore, asked: WhySubject) -> bool | None:
+def _is_column_stored(core: CoalitionCore, asked: WhySubject) -> bool | None:
     """Whether the record of the newest version names the column; None if it names no columns."""
-    made = (
+    version = (
         core.holdings.get(asked.head.actuation, Actuation)
         if asked.head is not None and asked.column
         else None
     )
-    keys = {column_key(name) for name in made.body.content.columns} if made is not None else set[bytes]()
+    keys = (
+        {column_key(name) for name in version.body.content.columns} if version is not None else set[bytes]()
+    )
     return column_key(column_spelled(asked.column)) in keys if keys else None
 
 
-def _is_of_others(core: CoalitionCore, asked: WhySubject) -> bool:
+def _is_known_elsewhere(core: CoalitionCore, asked: WhySubject) -> bool:
     """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
     if not core.coalitions.are_several or asked.intents or asked.head is not None:
         return False
     if asked.kind == "run":
-        return any(each.store.intents(run=asked.name, limit=1) for each in core.coalitions.beside(core))
+        return any(peer.store.intents(run=asked.name, limit=1) for peer in core.coalitions.beside(core))
     return not _is_governed(core, asked.name) and any(
-        _is_governed(each, asked.name) or slots_of(each, asked.name) for each in core.coalitions.beside(core)
+        _is_governed(peer, asked.name) or slots_of(peer, asked.name) for peer in core.coalitions.beside(core)
     )
 
 
@@ -212,50 +217,50 @@ def _is_published_since(core: CoalitionCore, refusal: BridgeRefusal) -> bool:
     return False
 
 
-def _refused(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
+def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
         newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
         # The bridge may refuse something in the second of the intent.
-        times = [each.header.at - 1 for each in asked.intents[:1]]
+        times = [intent.header.at - 1 for intent in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
-        told = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
-        told = [refusal for refusal in told if not _is_published_since(core, refusal)]
+        reported = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
+        reported = [refusal for refusal in reported if not _is_published_since(core, refusal)]
         if newest is None:
-            return told
-        held = [_as_first_told(answer, told) for answer in copies_lacking(core, newest)]
+            return reported
+        held = [_as_reported(answer, reported) for answer in copies_lacking(core, newest)]
         # The node's answer of now replaces its earlier ones. Only the store knows that it got none.
-        of_store = [refusal for refusal in told if refusal["codes"] == ["copy_undecided"] and not held]
+        of_store = [refusal for refusal in reported if refusal["codes"] == ["copy_undecided"] and not held]
         failures = [
-            refusal for refusal in told if not any(code.startswith(COPY) for code in refusal["codes"])
+            refusal for refusal in reported if not any(code.startswith(COPY) for code in refusal["codes"])
         ]
         return [*failures, *of_store, *held]
-    runs = {asked.name} if asked.kind == "run" else {each.body.run.run for each in asked.intents}
+    runs = {asked.name} if asked.kind == "run" else {intent.body.run.run for intent in asked.intents}
     return _refusals_of(core, lambda form: form.run in runs)
 
 
-def _wrong(core: CoalitionCore, head: Head | None) -> WrongVersionDetails | None:
+def _wrong_details(core: CoalitionCore, head: Head | None) -> WrongVersionDetails | None:
     """Why the version that was made last is wrong; None if it is not."""
-    made = core.holdings.get(head.actuation, Actuation) if head is not None else None
-    return wrong_version(core, made) if made is not None else None
+    version = core.holdings.get(head.actuation, Actuation) if head is not None else None
+    return wrong_version(core, version) if version is not None else None
 
 
-def _marks(core: CoalitionCore, made: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
+def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
-    if made is None or made.header.outcome != "promoted":
+    if version is None or version.header.outcome != "promoted":
         return []
-    intent = core.holdings.get(made.body.intent, Intent)
-    marks = marks_of(core, intent, made) if intent is not None else []
-    said, epoch = said_outdated(core, made.id), core.holdings.epoch
-    if said:
+    intent = core.holdings.get(version.body.intent, Intent)
+    marks = marks_of(core, intent, version) if intent is not None else []
+    message, epoch = said_outdated(core, version.id), core.holdings.epoch
+    if message:
         mark: AuthorityMark = {
             "record": epoch.id.hex(),
             "kind": "epoch",
-            "of": made.id.hex(),
+            "of": version.id.hex(),
             "of_kind": "actuation",
             "at": epoch.body.started,
             "compromised_since": 0,
-            "message": said,
+            "message": message,
         }
         marks.append(mark)
     return marks
@@ -264,21 +269,21 @@ def _marks(core: CoalitionCore, made: VerifiedRecord[Actuation] | None) -> list[
 # What is meant
 
 
-def _verified(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
+def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
-    found = {record.id: record for record in core.holdings.get_all(ids, Intent)}
-    needed = {intent: _needed(core, record) & found.keys() for intent, record in found.items()}
+    by_id = {record.id: record for record in core.holdings.get_all(ids, Intent)}
+    needed = {intent: _upstream_intents(core, record) & by_id.keys() for intent, record in by_id.items()}
     steps: dict[bytes, int] = {}
     # A run may ask for all of its steps in one second. Then an intent comes after those whose results it needs.
     for intent in TopologicalSorter(needed).static_order():
-        steps[intent] = 1 + max((steps[each] for each in needed[intent]), default=0)
-    order = sorted(found.values(), key=lambda record: (record.header.at, steps[record.id], record.id))
+        steps[intent] = 1 + max((steps[earlier] for earlier in needed[intent]), default=0)
+    order = sorted(by_id.values(), key=lambda record: (record.header.at, steps[record.id], record.id))
     return tuple(reversed(order))
 
 
-def _needed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
+def _upstream_intents(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
     """The intents whose results an intent reads."""
-    return {made.body.intent for made in core.holdings.get_all(intent.body.inputs(), Actuation)}
+    return {version.body.intent for version in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
 def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
@@ -289,13 +294,13 @@ def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
 
 def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     """The record whose id begins with the text, if there is an intent behind it."""
-    found = named_by_id(core, name)
-    if found is None:
-        if is_whole_id(name) or any(named_by_id(each, name) for each in core.coalitions.beside(core)):
+    match = named_by_id(core, name)
+    if match is None:
+        if is_whole_id(name) or any(named_by_id(other, name) for other in core.coalitions.beside(core)):
             hint = "a partner may have it, or `comity node prune` has removed it"
             raise Refused("not_found", f"this node holds no record with the id {name}", 404, hint)
         return None
-    record_id, kind = found["id"], found["kind"]
+    record_id, kind = match["id"], match["kind"]
     record = core.holdings.get(bytes.fromhex(record_id))
     intent = record if kind == "intent" else _intent_of(core, record)
     if not is_a(intent, Intent):
@@ -314,7 +319,7 @@ def _intent_of(core: CoalitionCore, record: AnyRecord | None) -> AnyRecord | Non
         return None
     named: Any = getattr(record.body, "intent", None)
     candidates = [named] if isinstance(named, bytes) else list(record.header.subject)
-    return next((core.holdings.get(each) for each in candidates if core.store.holds([each])), None)
+    return next((core.holdings.get(target) for target in candidates if core.store.holds([target])), None)
 
 
 def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
@@ -330,11 +335,11 @@ def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
         # The run may wait for intents of another run.
         intents |= {bytes.fromhex(step.intent) for step in held.steps if step.intent}
     if intents or held is not None or any(form.run == name for _, form in core.refusals):
-        return WhySubject("run", name, _verified(core, intents), held=held)
+        return WhySubject("run", name, _sorted_intents(core, intents), held=held)
     if len(name) < ID_DIGITS_MIN:
         return None
-    known = {*core.store.runs_asking(core.coalition, name), *(each.run for each in held_runs(core))}
-    runs = sorted(each for each in known if each.startswith(name))
+    known = {*core.store.runs_asking(core.coalition, name), *(entry.run for entry in held_runs(core))}
+    runs = sorted(run for run in known if run.startswith(name))
     if len(runs) > 1:
         what = f"several runs begin with {name}: {first_of(runs)}"
         raise Refused("not_found", what, 404, "give more of its id")
@@ -347,12 +352,12 @@ def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
     # The domain of a member has dots, too.
     if not asset or not column or "/" in column:
         return None
-    found = _by_asset(core, name, f".{column}")
-    if found is None:
+    subject = _by_asset(core, name, f".{column}")
+    if subject is None:
         return None
     names = asset_id(core, asset), asset_id(core, f"{asset}.{column}")
     has_own_entry = any(len({bundle.rule_for(name) for name in names}) > 1 for bundle in core.policies)
-    return replace(found, column=column) if has_own_entry or not found.is_unmade else None
+    return replace(subject, column=column) if has_own_entry or not subject.is_unmade else None
 
 
 def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
@@ -375,12 +380,12 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
         raise Refused("partition_missing", what, 409, f"name one, such as {text}@{chosen[0].partition}")
     head = chosen[0] if chosen else None
     # If no version counts, the answer is about the one that was made last.
-    of_slot = [each for each in last if head is None or each.partition == head.partition]
-    made = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
-    found = (core.holdings.get(each.actuation, Actuation) for each in (head, made) if each is not None)
-    behind = [record.body.intent for record in found if record is not None]
+    of_slot = [slot for slot in last if head is None or slot.partition == head.partition]
+    latest = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
+    records = (core.holdings.get(slot.actuation, Actuation) for slot in (head, latest) if slot is not None)
+    behind = [record.body.intent for record in records if record is not None]
     intents = {*asking, *behind}
-    return WhySubject("asset", asset, _verified(core, intents), partition, head, made)
+    return WhySubject("asset", asset, _sorted_intents(core, intents), partition, head, latest)
 
 
 def _is_run_id(text: str) -> bool:
@@ -432,18 +437,18 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
     assets = {group.asset for intent in newest for group in intent.classes}
     for member in core.holdings.epoch.members.values():
         for domain in member.namespaces:
-            found = core.store.heads_below(domain, core.coalition, limit=NEAR_AMONG_MAX)
-            assets |= {head.asset for head in found}
+            heads = core.store.heads_below(domain, core.coalition, limit=NEAR_AMONG_MAX)
+            assets |= {head.asset for head in heads}
     own = f"{core.identity.member}/"
-    names = {each.removeprefix(own) for each in assets} | assets | set(published_names(core))
+    names = {asset.removeprefix(own) for asset in assets} | assets | set(published_names(core))
     names |= {intent.run.run for intent in newest}
     near = difflib.get_close_matches(name.partition("@")[0], sorted(names), n=NEAR_MAX)
     hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
-    said = (
+    message = (
         f"no run, asset or id {name!r:.120} is known here, and no policy covers it. If it is an asset, it is"
         " ungoverned: Comity neither decides nor records its writes"
     )
-    return Refused("not_found", said, 404, hint)
+    return Refused("not_found", message, 404, hint)
 
 
 # What is said of each intent
@@ -453,7 +458,7 @@ def _decision_meant(
     core: CoalitionCore, subject: WhySubject, intent: VerifiedRecord[Intent]
 ) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
-    named = [each.actuation for each in (subject.made, subject.head) if each is not None]
+    named = [head.actuation for head in (subject.made, subject.head) if head is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
         named = [bytes.fromhex(subject.name)]
     for record in filter(None, map(core.holdings.get, named)):
@@ -468,17 +473,17 @@ def _decision_meant(
 def _outputs_meant(subject: WhySubject, intent: Intent, permit: Permit) -> list[PermittedClass]:
     """The claims of a permit for the asset and the partition whose column was named."""
     return [
-        each
-        for each in (permitted_classes(intent, permit.claims) if subject.column else ())
-        if each.group.asset == subject.name
-        and (not subject.partition or each.group.index_of(subject.partition) is not None)
+        output
+        for output in (permitted_classes(intent, permit.claims) if subject.column else ())
+        if output.group.asset == subject.name
+        and (not subject.partition or output.group.index_of(subject.partition) is not None)
     ]
 
 
 def _classes_withheld(subject: WhySubject, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
     meant, column = _outputs_meant(subject, intent, permit), column_spelled(subject.column)
-    return sorted({name for each in meant for name in each.classes_withholding(column)})
+    return sorted({name for output in meant for name in output.classes_withholding(column)})
 
 
 def _governance_of(core: CoalitionCore, permit: Permit) -> Governance | None:
@@ -514,9 +519,9 @@ def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[Term]:
     named = {cause.rule for claim in claims for cause in causes_in(outcomes_on(claim.index, votes).values())}
     rules = [rule for bundle in governance.bundles for rule in bundle.rules.rules if rule.id in named]
     return [
-        plain_term(replace(obligation_form(each), rule=rule.id))
+        plain_term(replace(obligation_form(term), rule=rule.id))
         for rule in rules
-        for each in rule.effects.obliges
+        for term in rule.effects.obliges
     ]
 
 
@@ -531,31 +536,31 @@ def _written(
             by_asset[record.body.asset].append(record)
     rows: list[WrittenVersion] = []
     for asset, versions in by_asset.items():
-        meant = [each for each in versions if subject.partition in (None, each.body.partition)]
+        meant = [version for version in versions if subject.partition in (None, version.body.partition)]
         if not meant or (subject.kind == "asset" and asset != subject.name):
             continue
-        made = max(
+        chosen = max(
             meant, key=lambda version: (version.id.hex() in named, version.header.at, version.body.partition)
         )
-        read = item_filled(made.body, intent, permit.body)
+        read = item_filled(chosen.body, intent, permit.body)
         beyond = read.columns_withheld(core.holdings.get) if read is not None else []
-        withheld, how = enforced(made.body.content, list(map(column_as_written, beyond)))
+        withheld, how = enforced(chosen.body.content, list(map(column_as_written, beyond)))
         rows.append(
             {
-                "actuation": made.id.hex(),
+                "actuation": chosen.id.hex(),
                 "asset": asset,
-                "partition": made.body.partition,
-                "partitions": len({each.body.partition for each in versions}),
-                "columns": list(map(column_as_written, made.body.content.columns)),
+                "partition": chosen.body.partition,
+                "partitions": len({version.body.partition for version in versions}),
+                "columns": list(map(column_as_written, chosen.body.content.columns)),
                 "columns_withheld": withheld,
                 **how,
-                "wrong": wrong_version(core, made),
+                "wrong": wrong_version(core, chosen),
             }
         )
     return rows
 
 
-def _told(
+def _explain(
     core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ReasonIntent:
     """One intent, with its decision and the work that followed."""
@@ -570,7 +575,7 @@ def _told(
         for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
             if group.asset == subject.name:
                 needs = needs_told(
-                    core, record, (TermForm(**each) for each in judged_class["needs"]), asset=group.asset
+                    core, record, (TermForm(**need) for need in judged_class["needs"]), asset=group.asset
                 )
                 judged_class["needs"] = list(map(plain_term, needs))
     return {
@@ -597,25 +602,25 @@ def _statements(
     """By asset: the authorships and reviews that the votes of a decision counted."""
     ask = core.holdings.get(decided.body.ask, Ask)
     if ask is None or not any(
-        is_statement(each, 0) for each in core.holdings.get_all(ask.body.relied, Observation)
+        is_statement(record, 0) for record in core.holdings.get_all(ask.body.relied, Observation)
     ):
         return {}
     cases = (case_behind(core, vote) for vote in core.holdings.get_all(decided.body.votes, Vote))
     return {
-        group.asset: [statement_row(core, each.record) for each in signed]
+        group.asset: [statement_row(core, statement.record) for statement in signed]
         for group, code in zip(intent.classes, counted_by(filter(None, cases)), strict=False)
         if (signed := (*code.authorships, *code.reviews))
         and (subject.kind != "asset" or group.asset == subject.name)
     }
 
 
-def _codes(asked: WhySubject) -> list[tuple[str, int]]:
+def _code_history(asked: WhySubject) -> list[tuple[str, int]]:
     """For each intent: the code that its step had just before, and how many versions its code had.
 
     After a deployment, a held run is asked for again with the new code.
     """
     steps: defaultdict[tuple[str, str, str], list[bytes]] = defaultdict(list)
-    found: list[tuple[str, list[bytes]]] = []
+    history: list[tuple[str, list[bytes]]] = []
     for record in reversed(asked.intents):
         run = record.body.run
         # The intents of one run may name other runs: it replaces one, or waits for the same work.
@@ -623,9 +628,9 @@ def _codes(asked: WhySubject) -> list[tuple[str, int]]:
         digest = record.body.code.digest
         before = digests[-1] if digests and digests[-1] != digest else b""
         digests.append(digest)
-        found.append((before.hex(), digests))
+        history.append((before.hex(), digests))
     # `digests` is complete only now: it also has the code of later intents.
-    return [(before, len(set(digests))) for before, digests in reversed(found)]
+    return [(before, len(set(digests))) for before, digests in reversed(history)]
 
 
 def _decision(core: CoalitionCore, decided: Decision) -> ReasonDecision:
@@ -665,11 +670,11 @@ def _work(core: CoalitionCore, permit: AnyRecord) -> list[WorkRecord]:
     return rows[-WORK_MAX:]
 
 
-def _why_discarded(core: CoalitionCore, made: AnyRecord) -> list[Term]:
+def _why_discarded(core: CoalitionCore, staged: AnyRecord) -> list[Term]:
     """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
-    if made.header.outcome != "staged":
+    if staged.header.outcome != "staged":
         return []
-    return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]
+    return [plain_term(cause_form(check)) for row in verdicts_on(core, staged) for check in row.body.checks]
 
 
 def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool:
@@ -682,10 +687,10 @@ def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool
     return not of_run or any(_makes(record, asked.name, asked.partition) for record in of_run)
 
 
-def _as_first_told(answer: BridgeRefusal, told: Iterable[BridgeRefusal]) -> BridgeRefusal:
+def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
     """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
     reasons = answer["message"].partition(": ")[2]
-    return next((refusal for refusal in told if refusal["message"].endswith(f": {reasons}")), answer)
+    return next((refusal for refusal in reported if refusal["message"].endswith(f": {reasons}")), answer)
 
 
 def _refusals_of(
@@ -695,12 +700,12 @@ def _refusals_of(
 
     The refusal of a copy follows the version, mostly within the same second.
     """
-    found = [
+    refusals = [
         (at, form)
         for at, form in reversed(core.refusals)
         if (at > since or (at == since and is_of_copy(form))) and concerns(form)
     ]
     return [
         {"at": at, "run": form.run, "step": form.step, "message": form.message, "codes": form.codes}
-        for at, form in found[:REFUSALS_SHOWN_MAX]
+        for at, form in refusals[:REFUSALS_SHOWN_MAX]
     ]

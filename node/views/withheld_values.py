@@ -24,10 +24,10 @@ def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0
         days: how many days the values are kept.
         asset: only entries of this asset. An own one needs no member.
     """
-    found = core.store.withheld(asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS)
+    stored = core.store.withheld(asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS)
     rows: list[WithheldRows] = []
     chars = 0
-    for at, row in found:
+    for at, row in stored:
         if chars > PAGE_CHARS:
             break
         chars += sum(map(len, row.values))
@@ -43,5 +43,5 @@ def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0
                 "values": list(row.values),
             }
         )
-    is_last = len(rows) == len(found) < PAGE_ROWS
+    is_last = len(rows) == len(stored) < PAGE_ROWS
     return {"days": days, "withheld": rows, "next": 0 if is_last else skip + len(rows)}
