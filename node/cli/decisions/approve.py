@@ -81,7 +81,7 @@ def approve(
     if withdraw and decline is not None:
         raise ConfigError("--decline and --withdraw exclude each other: choose one")
     if withdraw:
-        _take_back(hand, intent_id, key, credential, out, as_json=at.as_json)
+        _withdraw_answers(hand, intent_id, key, credential, out, as_json=at.as_json)
         return
     signed_intent = hand.record(intent_id)
     shown = shown_intent(hand.reader().intent(intent_id), signed_intent)
@@ -110,7 +110,7 @@ def approve(
         )
     if not yes:
         require_yes("Approve this?" if decline is None else "Decline to approve this?")
-    done = hand.deliver(_word(holder, signed_intent, hours, decline), out, publish=out is None)
+    done = hand.deliver(_signed_answer(holder, signed_intent, hours, decline), out, publish=out is None)
     done |= {"intent": intent_id, "notes": notes}
     _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
 
@@ -123,17 +123,19 @@ def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecor
     """
     from comity.node.signing.counterparts import credentials_for_run
 
-    held = credentials_for_run(hand, named)
-    own = next((each for each in held if each.header.coalition == intent.header.coalition), None)
-    if own is None and hand.home.has_several:
+    credentials = credentials_for_run(hand, named)
+    matching = next(
+        (record for record in credentials if record.header.coalition == intent.header.coalition), None
+    )
+    if matching is None and hand.home.has_several:
         name = hand.within(intent.header.coalition).coalition().name
         raise ConfigError(
             f"the intent is of the coalition {name}, and the holder of {named} has no credential there"
         )
-    return own or held[0]
+    return matching or credentials[0]
 
 
-def _word(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
+def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
     """Return the approval, or, if there is a reason, the record that declines it."""
     from comity.node.signing.asking import approval, declining
 
@@ -152,15 +154,15 @@ def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_j
         typer.Exit: it changes nothing, or nobody is told of it.
     """
     what, record = "declined" if declined else "approval", done["record"]
-    why_in_vain = _why_unheard if declined else _why_in_vain
-    problem = why_in_vain(hand, done["intent"], record) if out is None else ""
+    problem_of = _decline_problem if declined else _approval_problem
+    problem = problem_of(hand, done["intent"], record) if out is None else ""
     value = done | {what: record, "problem": problem}
 
     def say(console: Console) -> None:
-        told = f", told {', '.join(done['told'])}" if done.get("told") else ""
+        recipients = f", told {', '.join(done['told'])}" if done.get("told") else ""
         written = f", written to {out}" if out is not None else ""
         begins = "Signed" if problem else "Declined:" if declined else "Approved:"
-        console.print(f"{begins} {record}{told}{written}")
+        console.print(f"{begins} {record}{recipients}{written}")
         if problem:
             console.print(f"It changes nothing: {problem}.")
 
@@ -186,7 +188,7 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
         )
 
 
-def _why_in_vain(hand: Hand, intent_id: str, approval: str) -> str:
+def _approval_problem(hand: Hand, intent_id: str, approval: str) -> str:
     """Return why a new approval does not help, as the local node sees it; empty if it counts."""
     shown = hand.reader().intent(intent_id)
     # The run may have asked anew while the person was reading.
@@ -194,11 +196,11 @@ def _why_in_vain(hand: Hand, intent_id: str, approval: str) -> str:
         return f"the request was replaced, and intent {newer} counts now"
     if shown["standing"] == "withdrawn":
         return "the request was withdrawn"
-    row = next((each for each in shown["approvals"] if each["approval"] == approval), None)
+    row = next((entry for entry in shown["approvals"] if entry["approval"] == approval), None)
     return str(row["why"]) if row is not None else ""
 
 
-def _why_unheard(hand: Hand, intent_id: str, declined: str) -> str:
+def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
     """Return why the requester is not told that somebody declined; empty if the requester is told."""
     shown = hand.reader().intent(intent_id)
     if any(declined in row["records"] for row in shown["declined"]):
@@ -206,7 +208,7 @@ def _why_unheard(hand: Hand, intent_id: str, declined: str) -> str:
     return "no intent here waits for an approval that this credential could give"
 
 
-def _take_back(
+def _withdraw_answers(
     hand: Hand, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
     """Withdraw every approval of an intent that this key has signed and that counts, and that it declined."""
@@ -215,28 +217,30 @@ def _take_back(
     shown = hand.reader().intent(intent_id)
     holder = hand.holder(key, _credential_for(hand, credential, hand.record(intent_id)))
     signer = holder.signer.key_id.hex()
-    mine = [
+    answers = [
         ("approval", row["approval"], [row["approval"]])
         for row in shown["approvals"]
         if row["key"] == signer and row["state"] == "counts"
     ]
-    mine += [("declined", row["record"], row["records"]) for row in shown["declined"] if row["key"] == signer]
-    if not mine:
+    answers += [
+        ("declined", row["record"], row["records"]) for row in shown["declined"] if row["key"] == signer
+    ]
+    if not answers:
         raise ConfigError(
             f"this key has no approval of {intent_id[:16]} that counts now, and has not declined it: there is "
             "nothing to withdraw"
         )
-    if out is not None and len(mine) > 1:
+    if out is not None and len(answers) > 1:
         raise ConfigError(
-            f"there are {len(mine)} records to withdraw, and --out writes only one: leave it out"
+            f"there are {len(answers)} records to withdraw, and --out writes only one: leave it out"
         )
-    done = [
+    revocations = [
         hand.deliver(withdrawal(holder, *ids), out, publish=out is None) | {what: named}
-        for what, named, ids in mine
+        for what, named, ids in answers
     ]
 
     def say(console: Console) -> None:
-        for revocation in done:
+        for revocation in revocations:
             where = (
                 f"written to {out}"
                 if out is not None
@@ -249,4 +253,4 @@ def _take_back(
             )
             console.print(f"Withdrew {what} by {revocation['record']}, {where}")
 
-    show({"intent": intent_id, "withdrawn": done}, as_json, say)
+    show({"intent": intent_id, "withdrawn": revocations}, as_json, say)

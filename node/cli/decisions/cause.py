@@ -33,7 +33,7 @@ def cause(
     from comity.node.messages.catalogue import near, pages
 
     if code is None:
-        rows = [{"code": each, "families": list(map(plain_page, listed))} for each, listed in pages().items()]
+        rows = [{"code": name, "families": list(map(plain_page, listed))} for name, listed in pages().items()]
         show(rows, as_json, _say_codes)
         return
     listed = pages().get(code, ())

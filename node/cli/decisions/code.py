@@ -140,7 +140,7 @@ def _sign(
 
     plan = plan_of(hand, chosen, signing)
     if not at.as_json:
-        _say(Console(), plan.pieces)
+        _say_code(Console(), plan.pieces)
         for note in plan.notes:
             Console().print(f"Note: {note}")
     if not yes and not at.can_ask:
@@ -153,20 +153,20 @@ def _sign(
         )
     done, problems = sign(plan, signing)
     lines = [
-        f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}: {each['record']}, for"
-        f" {each['assets']} until {when(each['not_after'])}"
-        + (f", told {', '.join(each['told'])}" if each.get("told") else "")
-        + (f", written to {each['file']}" if "file" in each else "")
-        for each in done
+        f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}: {statement['record']}, for"
+        f" {statement['assets']} until {when(statement['not_after'])}"
+        + (f", told {', '.join(statement['told'])}" if statement.get("told") else "")
+        + (f", written to {statement['file']}" if "file" in statement else "")
+        for statement in done
     ]
     problem = "; ".join(problems)
     value = {
         "statements": done,
-        "code": [each.look for each in plan.pieces],
-        "notes": [*plan.notes, *filter(None, (each.look.get("note") for each in plan.pieces))],
+        "code": [piece.look for piece in plan.pieces],
+        "notes": [*plan.notes, *filter(None, (piece.look.get("note") for piece in plan.pieces))],
         "problem": problem,
     }
-    show_lines(value, at.as_json, *lines, *(f"It changes nothing: {each}." for each in problems))
+    show_lines(value, at.as_json, *lines, *(f"It changes nothing: {why}." for why in problems))
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -186,10 +186,10 @@ def show_code(
     from comity.node.signing.code import CodeSelection, pieces_shown
 
     pieces = pieces_shown(at.hand(), CodeSelection(names, checkout, file or [], words))
-    show([each.look for each in pieces], at.as_json, lambda out: _say(out, pieces))
+    show([piece.look for piece in pieces], at.as_json, lambda out: _say_code(out, pieces))
 
 
-def _say(out: Console, pieces: list[AssetSource]) -> None:
+def _say_code(out: Console, pieces: list[AssetSource]) -> None:
     if pieces and pieces[0].asked is not None:
         say_intent(out, pieces[0].asked)
     for piece in pieces:
@@ -259,6 +259,6 @@ def withdraw(
     from comity.node.signing.code import take_back
 
     done, left = take_back(at.hand(passphrase_file), record, key, credential, out)
-    lines = [f"Withdrew {', '.join(map(short, each['withdrawn']))} by {each['record']}" for each in done]
-    lines += [f"Note: your statement {short(each)} about the same code is still in force" for each in left]
+    lines = [f"Withdrew {', '.join(map(short, row['withdrawn']))} by {row['record']}" for row in done]
+    lines += [f"Note: your statement {short(other)} about the same code is still in force" for other in left]
     show_lines({"withdrawn": done, "in_force": left}, at.as_json, *lines)

@@ -41,15 +41,15 @@ def list_decisions(at: ListOptions) -> None:
             ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT"),
             (
                 (
-                    slots_of(each["slots"], wanted, own),
-                    each["outcome"],
-                    minute(each["t"]),
-                    each["step"],
-                    each["run"][:RUN_DIGITS],
-                    each["decision"][:ID_DIGITS],
-                    each["intent"][:ID_DIGITS],
+                    slots_of(row["slots"], wanted, own),
+                    row["outcome"],
+                    minute(row["t"]),
+                    row["step"],
+                    row["run"][:RUN_DIGITS],
+                    row["decision"][:ID_DIGITS],
+                    row["intent"][:ID_DIGITS],
                 )
-                for each in page.rows
+                for row in page.rows
             ),
             "No decisions.",
         )
@@ -95,13 +95,13 @@ def show_decision(
         show(value, at.as_json, lambda out: say_decision(out, value))
         return
     with work("the node judges again, and fetches what other members hold", as_json=at.as_json):
-        found = client.workings(wanted)
-    decided = client.decision(found["decision"]) if found["decision"] else None
+        traces = client.workings(wanted)
+    decided = client.decision(traces["decision"]) if traces["decision"] else None
 
     def say(out: Console) -> None:
-        say_decision(out, decided) if decided else out.print(f"Intent {found['intent']}: not decided")
-        say_workings(out, found)
+        say_decision(out, decided) if decided else out.print(f"Intent {traces['intent']}: not decided")
+        say_workings(out, traces)
 
-    show({**decided, **found} if decided else found, at.as_json, say)
-    if found["votes_missing"] or not all(v["equal"] for w in found["workings"] for v in w["votes"]):
+    show({**decided, **traces} if decided else traces, at.as_json, say)
+    if traces["votes_missing"] or not all(v["equal"] for w in traces["workings"] for v in w["votes"]):
         raise typer.Exit(NEGATIVE)

@@ -41,7 +41,7 @@ def say_decided(
     Without `full`, the explanations of a policy's own rules and of obligations are left out.
     """
     voters = ", ".join(
-        f"{vote['member']} {_lowest(vote)}"
+        f"{vote['member']} {_lowest_mode(vote)}"
         for vote in sorted(decided["votes"], key=lambda vote: vote["member"])
     )
     lost = len(decided["votes_missing"])
@@ -51,21 +51,21 @@ def say_decided(
     elsewhere = f"{lost} not held here" if lost else ""
     named_votes = ", ".join(filter(None, (voters, elsewhere)))
     out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
-    checked = {each["asset"] for each in written if each.get("enforcement") == "checked"}
+    checked = {version["asset"] for version in written if version.get("enforcement") == "checked"}
     if decided["outputs"]:
         out.print("  the permit says:")
     for output in decided["outputs"]:
         slot = slot_of(output["asset"], output["partition"])
         beyond = "not allowed" if has_failed or output["asset"] in checked else "withheld"
         out.print(f"    {output['mode']} {slot}: {columns_of(output, asked, beyond)}")
-    said: dict[str, tuple[str, Term, set[str]]] = {}
+    causes: dict[str, tuple[str, Term, set[str]]] = {}
     judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
     # The causes of a refusal come before those of a mere restriction.
     for group, member in sorted(judged, key=lambda pair: MODES.index(pair[0]["mode"])):
         for cause in group["causes"]:
             key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
-            said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
-    for begins, term, members in said.values():
+            causes.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
+    for begins, term, members in causes.values():
         whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
         if full or not term["rule"] or decided["outcome"] == "refuse":
             say_term(out, begins, term, whose, ("cause",), asked)
@@ -82,18 +82,20 @@ def say_decided(
 
 
 def _obligations(decided: DecisionDetails) -> list[Term]:
-    found: dict[str, Term] = {}
+    unique: dict[str, Term] = {}
     for output in decided["outputs"]:
         for obligation in output["obligations"]:
-            found.setdefault(repr((obligation["code"], sorted(obligation["parameters"].items()))), obligation)
-    return list(found.values())
+            unique.setdefault(
+                repr((obligation["code"], sorted(obligation["parameters"].items()))), obligation
+            )
+    return list(unique.values())
 
 
-def _lowest(vote: CastVote) -> str:
+def _lowest_mode(vote: CastVote) -> str:
     return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
 
 
-def _form(term: Any) -> TermForm:
+def _term_form(term: Any) -> TermForm:
     from comity.node.client.forms import TermForm
 
     return TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
@@ -102,7 +104,7 @@ def _form(term: Any) -> TermForm:
 def _term_line(begins: str, term: Any, whose: str) -> str:
     from comity.node.messages.sentences import spelled, with_columns
 
-    form = _form(term)
+    form = _term_form(term)
     words = spelled(form)
     code = f" [{form.code}]" if form.message else ""
     return f"  {begins} {words}{code}{with_columns(form).removeprefix(words)}{whose}"
@@ -124,11 +126,11 @@ def say_term(
     from comity.node.messages.sentences import deed_for
     from comity.node.messages.terms import ROWS_BY_MISSING
 
-    form = _form(term)
+    form = _term_form(term)
     out.print(_term_line(begins, term, whose))
     # The author of a policy may give a rule any reason, even one of Comity's own codes.
     page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
-    if page is not None and _lifts_nothing(page, asked):
+    if page is not None and _is_too_late(page, asked):
         return
     if page is None:
         out.print("      a rule of the policy; its text: comity coalition show --full")
@@ -148,6 +150,6 @@ def say_term(
         out.print(f"        {line}")
 
 
-def _lifts_nothing(page: CausePage, asked: Any) -> bool:
+def _is_too_late(page: CausePage, asked: Any) -> bool:
     """Return whether it is too late for a fix such as an approval, because the intent is decided or over."""
     return not asked.get("open", True) and (page.family == "need" or page.effect == "explains")

@@ -76,7 +76,7 @@ def _say_working(out: Console, working: Any) -> None:
     _say_evidence(out, working["evidence"])
     for entry in working["approvals"]:
         counts = f"counts for {', '.join(entry['classes'])}"
-        why = counts if entry["counts"] else f"does not count: {_not_counted(entry['because'])}"
+        why = counts if entry["counts"] else f"does not count: {_why_uncounted(entry['because'])}"
         out.print(f"  The approval {short(entry['approval'])} of {entry['member']} {why}.")
     if not working["approvals"] and working["authority"]["problem"] is None:
         out.print("  Nobody has approved it.")
@@ -85,7 +85,7 @@ def _say_working(out: Console, working: Any) -> None:
         _say_class(out, entry)
 
 
-def _not_counted(code: str) -> str:
+def _why_uncounted(code: str) -> str:
     """Return why a record does not count."""
     from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
 
@@ -105,7 +105,7 @@ def _say_authority(out: Console, authority: WorkingAuthority) -> None:
             f"  {link['subject']} ({link['kind']}) {role} {until}. It is for {', '.join(link['classes'])}."
         )
         if link["struck"]:
-            out.print(f"    This credential does not count: {_not_counted(link['struck'])}.")
+            out.print(f"    This credential does not count: {_why_uncounted(link['struck'])}.")
     ticket = authority["ticket"]
     if ticket is not None:
         out.print(
@@ -122,11 +122,11 @@ def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
             f" {counted(attestation['code_files'], 'file')} of code ({short(attestation['code'])})."
         )
     if evidence["attestations"]:
-        found = _RECOGNISED.get(
+        recognition = _RECOGNISED.get(
             evidence["executables"], f"The result for the code is {evidence['executables']}"
         )
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
-        out.print(f"  {found}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
+        out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
         say_lines(out, evidence.get("lines", ()))
     else:
         out.print(f"  Nobody measured the process that does the work: trust tier {evidence['tier']}.")
@@ -153,7 +153,7 @@ def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
         )
     for struck in adverse["struck"]:
         out.print(
-            f"    The record {short(struck['record'])} does not count: {_not_counted(struck['because'])}."
+            f"    The record {short(struck['record'])} does not count: {_why_uncounted(struck['because'])}."
         )
     if adverse["more_than_named"]:
         out.print("    More records count against it than a vote can name.")

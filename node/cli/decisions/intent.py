@@ -151,7 +151,7 @@ def explain(
     else:
         answer = hand.bridge().explain(form, tier)
         warnings = [*wanted_purpose_warnings(hand, form.purpose), *answer.warnings]
-    warnings += _misnamed(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
+    warnings += _typo_warnings(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
     warn(warnings, strict=False)
     value = asdict(answer) | {"warnings": warnings}
     supposed = bool(asset) and reversible is None and apart is None
@@ -160,7 +160,7 @@ def explain(
         raise typer.Exit(NEGATIVE)
 
 
-def _misnamed(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
+def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
     """Name the nearest asset of the policies, because the name of an asset that none of them covers may be misspelled.
 
     Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
@@ -173,9 +173,9 @@ def _misnamed(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_on
         return []
     patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
     member, domains = hand.config().member, hand.domains()
-    named = [each.partition("@")[0] for each in (*words.assets, *words.inputs)]
+    named = [slot.partition("@")[0] for slot in (*words.assets, *words.inputs)]
     return replace(known, patterns=patterns or known.patterns).asset_warnings(
-        [whole_pattern(each, member=member, domains=domains) for each in named],
+        [whole_pattern(asset, member=member, domains=domains) for asset in named],
         "the draft" if patterns else "any policy in force",
         near_only=near_only,
     )
@@ -191,7 +191,7 @@ def list_intents(at: ListOptions) -> None:
     this organization voted. If all intents of the list are your own, it has no column for the member.
     """
     page, wanted, own = page_of(at, "intents"), assets_wanted(at), at.hand().config().member
-    partners = any(each["member"] != own for each in page.rows)
+    partners = any(row["member"] != own for row in page.rows)
     show_listed(
         page,
         at,
@@ -227,5 +227,5 @@ def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     from comity.node.client import WithdrawalForm
 
     hand = at.hand()
-    said = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
-    show_lines(asdict(said), at.as_json, f"Withdrawn by {said.revocation}; every member learns of it.")
+    answer = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
+    show_lines(asdict(answer), at.as_json, f"Withdrawn by {answer.revocation}; every member learns of it.")

@@ -58,17 +58,17 @@ def slots_of(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") ->
 def versions_of(rows: Iterable[RequestedAsset]) -> str:
     """Return assets with their partitions and, if known, the generations to be made."""
 
-    def said(row: RequestedAsset) -> str:
+    def describe(row: RequestedAsset) -> str:
         numbers = sorted(set(row["generations"]))
         listed = ",".join(map(str, numbers))
         count = "generation" if len(numbers) == 1 else "generations"
         return _slots(row) + (f" {count} {listed}" if numbers else "")
 
-    return _first_assets(rows, "", said)
+    return _first_assets(rows, "", describe)
 
 
 def _slots(row: RequestedAsset, own: str = "") -> str:
-    keys = [named(each) for each in row["partitions"] if each]
+    keys = [named(key) for key in row["partitions"] if key]
     more = row["items"] - len(row["partitions"])
     listed = ",".join(keys) + (f",... ({more} more)" if more > 0 else "")
     return own_name(row["asset"], own) + (f"@{listed}" if listed else "")
@@ -115,7 +115,7 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
     say_ways(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
     _say_outputs(out, answer.outputs, "  ")
     for weighed in answer.weights:
-        terms = ", ".join(f"{each.code} {each.source} {each.ppm}" for each in weighed.terms)
+        terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weighed.terms)
         out.print(f"  {weighed.asset} weighs {weighed.ppm} ppm: {terms or 'nothing speaks for it'}")
         if weighed.checks:
             out.print(f"    checks that its inputs passed: {', '.join(weighed.checks)}")
@@ -174,7 +174,7 @@ def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld
 
 def declared_for(asked: Any, output: PermittedPart) -> list[str]:
     """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
-    groups = [each for each in asked.get("body", {}).get("classes", ()) if each["asset"] == output["asset"]]
+    groups = [part for part in asked.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
     for group in groups:
         if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
             return list(map(column_as_written, group["columns"]))
@@ -204,7 +204,7 @@ def say_intent(out: Console, intent: IntentDetails) -> None:
     )
     say_ways(out, intent)
     _say_code(out, intent["body"])
-    _say_statement(out, intent)
+    _say_agent_sql(out, intent)
     for group in intent["body"]["classes"]:
         _say_class(out, group, intent)
     for member, vote in intent.get("votes", {}).items():
@@ -234,23 +234,23 @@ def _say_code(out: Console, body: Any) -> None:
     )
 
 
-def _say_statement(out: Console, intent: IntentDetails) -> None:
+def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
     """Print the SQL of an agent, if it has the digest of the intent's code."""
     from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement, source_of
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
-    given = intent.get("statement")
+    sql = intent.get("statement")
     if (
-        given is None
-        or Statement(bytes.fromhex(given["salt"]), given["text"]).digest().hex()
+        sql is None
+        or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex()
         != intent["body"]["code"]["digest"]
     ):
         out.print("  the code is SQL that the requester's node does not give")
     else:
         out.print(
             "  the code is this SQL:",
-            *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
+            *(f"    | {line}" for line in sql["text"].expandtabs(4).split("\n")),
         )
     if any(source_of(group["asset"]) for group in intent["body"]["classes"]):
         out.print(
@@ -273,12 +273,12 @@ def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
         out.print(f"    {partition}generation {item['generation']}{before}")
         for actuation in item.get("inputs", ()):
             _say_input(out, "      ", actuation, intent["inputs"])
-    columns = ", ".join(named(each) for each in group["columns"])
+    columns = ", ".join(named(name) for name in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns are declared")
     for note in group.get("column_notes", ()):
         facts = [
-            *(f"classed {each}" for each in note["classes"]),
-            *(f"made from {named(each)}" for each in note["sources"]),
+            *(f"classed {name}" for name in note["classes"]),
+            *(f"made from {named(name)}" for name in note["sources"]),
             *(f"holds the values of {named(source)}" for source in note.get("copy_of", ())),
         ]
         out.print(f"    column {', '.join([named(note['name']), *facts])}")
@@ -317,7 +317,7 @@ def because(judged: VoteOnClass, cause: VoteCause) -> str:
     A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
     column is left, the rules that take columns away are the reason.
     """
-    is_empty = any(each["code"] == "extent_empty" for each in judged["causes"])
+    is_empty = any(other["code"] == "extent_empty" for other in judged["causes"])
     if (
         judged["mode"] in ("refuse", "defer")
         and cause.get("mode") == "restrict"
@@ -332,15 +332,15 @@ def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
     return "moreover restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
-def _say_whose(out: Console, intent: WaitingIntent) -> None:
+def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
     """Print what tells a waiting intent from others that would make the same."""
     # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     words = {"requester": "by", "purpose": "for", "realm": "in"}
     values = dict(intent)
-    said = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
-    if said:
-        out.print(f"  {', '.join(said)}")
+    facts = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
+    if facts:
+        out.print(f"  {', '.join(facts)}")
     read = [
         f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
         if known["asset"]
@@ -372,7 +372,7 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
             else f"run {named(intent['run'])}, step {named(intent['step'])}"
         )
         out.print(f"  {what}")
-        _say_whose(out, intent)
+        _say_distinctions(out, intent)
         for cause in intent["causes"] if intent["intent"] else ():
             out.print(f"  {because_open(cause)} {term(cause)}")
             if cause["code"] == "approval_declined" and intent["member"] == member:

@@ -98,20 +98,20 @@ def ticket(
             "no held run has this id; name one with --run, or write the ticket to a file with --out"
         )
     record = launch_ticket(holder, words)
-    further = [launch_ticket(holder_under(holder, each), words) for each in others]
-    _hand_in(hand, [record, *further], out, force=force)
-    told, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
+    further = [launch_ticket(holder_under(holder, other), words) for other in others]
+    _deliver_tickets(hand, [record, *further], out, force=force)
+    which, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
     file = str(out) if out else ""
     value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
-    show_lines(value, at.as_json, f"Ticket {record.id.hex()} for {told}, {where}")
+    show_lines(value, at.as_json, f"Ticket {record.id.hex()} for {which}, {where}")
 
 
-def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
+def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
     """Give the tickets of a run, one for each coalition, to the node or to a file."""
     from comity.node.home.private_files import write_file
 
     if out is not None:
-        write_file(out, b"".join(each.encoded() for each in tickets), replace=force)
+        write_file(out, b"".join(record.encoded() for record in tickets), replace=force)
     for ticket in tickets if out is None else ():
         hand.deliver(ticket, None)
 
@@ -120,5 +120,5 @@ def _is_held(hand: Hand, run: str) -> bool:
     """Whether a run waits. A run whose results wait to be copied for partners is over."""
     from comity.node.signing.counterparts import hands_of
 
-    rows = [row for each in hands_of(hand) for row in each.reader().waiting()] if run else []
-    return any(each["run"] == run and (each["intent"] or each["standing"] == "unasked") for each in rows)
+    rows = [row for coalition in hands_of(hand) for row in coalition.reader().waiting()] if run else []
+    return any(step["run"] == run and (step["intent"] or step["standing"] == "unasked") for step in rows)

@@ -24,7 +24,7 @@ def waiting(at: ListOptions) -> None:
     page = page_of(at, "waiting")
 
     def say(out: Console) -> None:
-        proposed = [each for each in hand.reader().proposals() if each["yours"]]
+        proposed = [proposal for proposal in hand.reader().proposals() if proposal["yours"]]
         if page.rows or not proposed:
             say_waiting(out, page.rows, hand.config().member)
         say_proposals(out, hand, proposed)

@@ -134,13 +134,13 @@ def why(
     elif subject is not None:
         _about_subject(at, subject, what)
     else:
-        found = _ask(at, what, column)
-        codes = {code: list(map(plain_page, listed)) for code, listed in _explained(found)}
-        answer = first_line([found])
+        reasons = _ask(at, what, column)
+        codes = {code: list(map(plain_page, listed)) for code, listed in _cause_pages(reasons)}
+        answer = first_line([reasons])
         show(
-            found | {"answer": answer, "codes": codes},
+            reasons | {"answer": answer, "codes": codes},
             at.as_json,
-            lambda out: _say_why(out, found, full=full),
+            lambda out: _say_why(out, reasons, full=full),
         )
 
 
@@ -151,12 +151,12 @@ def _about_subject(at: CommonOptions, subject: str, what: str) -> None:
 
 
 def _ask(at: CommonOptions, what: str, column: str) -> Reasons:
-    found = at.hand().reader().why(what, column)
-    if column and not found["column"]:
+    reasons = at.hand().reader().why(what, column)
+    if column and not reasons["column"]:
         raise ConfigError(
             f"the node runs an earlier version of Comity. Restart it, or ask for {what}.{column}"
         )
-    return found
+    return reasons
 
 
 def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool) -> None:
@@ -168,35 +168,35 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
 
     home, out = at.hand().home, Console()
     if subject is not None:
-        run_in_each(home, lambda one: _about_subject(replace(at, coalition=one), subject, what))
+        run_in_each(home, lambda chosen: _about_subject(replace(at, coalition=chosen), subject, what))
         return
-    every = list(belongings(home).values())
+    memberships = list(belongings(home).values())
     answers: dict[str, Reasons] = {}
     silent: list[str] = []
-    for belonging in present(every):
-        one = belonging.coalition or belonging.name
+    for belonging in present(memberships):
+        coalition = belonging.coalition or belonging.name
         try:
-            answers[one] = _ask(replace(at, coalition=one), what, column)
+            answers[coalition] = _ask(replace(at, coalition=coalition), what, column)
         except NotFoundError:
             continue
         except ComityError:
             # The part of this coalition reports the error.
-            silent.append(f" The coalition {label(belonging, every)} gave no answer.")
-    said = first_line(list(answers.values())) if answers else ""
-    if said:
-        out.print(said + "".join(silent))
+            silent.append(f" The coalition {label(belonging, memberships)} gave no answer.")
+    headline = first_line(list(answers.values())) if answers else ""
+    if headline:
+        out.print(headline + "".join(silent))
 
     printed: list[str] = []
 
-    def say_part(one: str) -> None:
-        here = replace(at, coalition=one)
+    def say_part(coalition: str) -> None:
+        here = replace(at, coalition=coalition)
         # Commands in the text name the coalition of the home that was opened last.
         here.hand()
-        found = answers.get(one) or _ask(here, what, column)
-        if _knows_nothing(found) and not all(map(_knows_nothing, answers.values())):
+        reasons = answers.get(coalition) or _ask(here, what, column)
+        if _knows_nothing(reasons) and not all(map(_knows_nothing, answers.values())):
             out.print("This coalition has no record of it.")
         else:
-            _say_why(out, found, full=full, headline=said, printed=printed)
+            _say_why(out, reasons, full=full, headline=headline, printed=printed)
 
     run_in_each(home, say_part)
 
@@ -206,12 +206,12 @@ def _knows_nothing(reasons: Reasons) -> bool:
     return reasons["what"] == "asset" and not (any(known) or reasons["actuation"] or reasons["observed"])
 
 
-def _explained(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
+def _cause_pages(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
     from comity.node.messages.catalogue import pages
 
-    codes: set[str] = {term["code"] for each in reasons["unasked"] for term in each["causes"]}
-    codes |= {code for each in reasons["refused"] for code in each["codes"]}
+    codes: set[str] = {term["code"] for step in reasons["unasked"] for term in step["causes"]}
+    codes |= {code for refusal in reasons["refused"] for code in refusal["codes"]}
     for request in reasons["intents"]:
         asked = request["intent"]
         codes |= {term["code"] for row in request["work"] for term in row["discarded"]}
@@ -238,15 +238,17 @@ def _say_why(
         out.print(answer)
     if "undecidable" in reasons:
         out.print(f"No decision is possible: {reasons['undecidable']}.")
-    told, is_current = reasons["intents"], "realm" in reasons
+    requests, is_current = reasons["intents"], "realm" in reasons
     if reasons["what"] == "asset":
         meant = intents_meant(reasons) if is_current else []
-        told = meant if meant and not full else [of_asset(request, reasons["name"]) for request in told]
+        requests = (
+            meant if meant and not full else [of_asset(request, reasons["name"]) for request in requests]
+        )
         if reasons.get("column") and meant and not reasons["observed"]:
             _say_column(out, reasons, meant[-1])
         _say_asset(out, reasons, full=full)
     elif full and reasons["what"] == "run":
-        out.print(f"Run {named(reasons['name'])}: {_counted(reasons)} known here.")
+        out.print(f"Run {named(reasons['name'])}: {_intent_count(reasons)} known here.")
     elif full and reasons["what"] != "intent":
         out.print(
             f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']}: the intent behind it."
@@ -254,8 +256,8 @@ def _say_why(
     _say_refused(out, reasons["refused"], [] if printed is None else printed)
     for step in reasons["unasked"]:
         _say_unasked(out, step)
-    for request in told:
-        _say_told(out, request, reasons, full=full)
+    for request in requests:
+        _say_request(out, request, reasons, full=full)
     if reasons["intents_more"]:
         out.print(f"{reasons['intents_more']} older intents are not shown.")
 
@@ -269,7 +271,7 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
             if refusal["message"] in printed:
                 continue
             printed.append(refusal["message"])
-        out.print(f"{_said_by_bridge(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
+        out.print(f"{_refusal_heading(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
         out.print(f"  {visible(refusal['message'])}")
         # The message about an answer has its own advice. That of the codes is for assets.
         for code in () if is_answer(refusal["message"].partition(" ")[0]) else refusal["codes"]:
@@ -279,7 +281,7 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
             out.print(f"    comity cause {word(code)}")
 
 
-def _said_by_bridge(refusal: BridgeRefusal) -> str:
+def _refusal_heading(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
     if is_of_copy(refusal):
         return (
@@ -292,7 +294,7 @@ def _said_by_bridge(refusal: BridgeRefusal) -> str:
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
 
 
-def _counted(reasons: Reasons) -> str:
+def _intent_count(reasons: Reasons) -> str:
     count = len(reasons["intents"]) + reasons["intents_more"]
     return "one intent is" if count == 1 else f"{count or 'no'} intents are"
 
@@ -332,7 +334,7 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
     if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
     if not reasons["governed"] and reasons["intents"]:
-        out.print(f"  {_classed_by_inputs(reasons)}")
+        out.print(f"  {_why_governed(reasons)}")
     elif not reasons["governed"] or reasons["intents"]:
         return
     elif reasons["name"].startswith(f"{reasons['member']}/"):
@@ -359,7 +361,7 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
             f", from {source}{origin['asset'] or 'an input'}" if origin["asset"] != reasons["name"] else ""
         )
         out.print(f"  It has the class {origin['data_class']}{whence or ', which is given in this asset'}.")
-    outputs = [one for one in decided["outputs"] if one["partition"] == reasons["partition"]]
+    outputs = [part for part in decided["outputs"] if part["partition"] == reasons["partition"]]
     output = (outputs or decided["outputs"])[0]
     declared = {name.casefold(): name for name in declared_for(request["intent"], output)}
     obligations = [
@@ -375,16 +377,16 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
     if request["classes_withheld"] and not causes_of_classes(causes, request["classes_withheld"]):
         # This cause names no class.
-        _say_perhaps(out, [one for one in causes if one["code"] == "no_authority"])
+        _say_likely_causes(out, [cause for cause in causes if cause["code"] == "no_authority"])
     elif column in declared and declared[column] not in {
         *output["columns"],
-        *(name for one in causes for name in listed_in(one, "columns")),
+        *(name for cause in causes for name in listed_in(cause, "columns")),
     }:
         # A cause names only as many columns as fit.
-        _say_perhaps(out, [one for one in causes if one["parameters"].get("columns_more")])
+        _say_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
 
 
-def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
+def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
     """Say the causes that may be about a dropped column which no cause names."""
     for sentence in dict.fromkeys(map(term, causes)):
         out.print(f"  perhaps because {sentence}")
@@ -395,7 +397,7 @@ def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
         )
 
 
-def _classed_by_inputs(reasons: Reasons) -> str:
+def _why_governed(reasons: Reasons) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
     for asked in reasons["intents"]:
         if is_offered(asked["intent"], reasons["name"]):
@@ -423,7 +425,7 @@ def _say_why_wrong(out: Console, wrong: WrongVersionDetails, indent: str) -> Non
         out.print(f"{indent}  {line}")
 
 
-def _say_told(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
+def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
     from comity.node.messages.sentences import STANDINGS
 
@@ -484,7 +486,7 @@ def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]
     """Print who wrote and reviewed the code, as the decision counted it, and which statements have lapsed since."""
     for record, row in {row["record"]: row for rows in by_asset.values() for row in rows}.items():
         assets = [
-            named(name) for name, rows in by_asset.items() if any(each["record"] == record for each in rows)
+            named(name) for name, rows in by_asset.items() if any(other["record"] == record for other in rows)
         ]
         period = f"{when(row['at'])}, until {when(row['not_after'])}"
         out.print(f"  code of {first_of(assets)}: {statement_said(row)}, {period}")
@@ -559,7 +561,7 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
     if is_lacking and not asked["evidence"]:
         out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
-    for evidence in (each for each in asked["evidence"] if "lines" in each):
+    for evidence in (entry for entry in asked["evidence"] if "lines" in entry):
         shows_all = is_lacking or evidence["type"] != "software"
         if not shows_all and not full:
             continue
@@ -592,10 +594,10 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
         newest = ", the newest" if row["record"] == reasons["actuation"] else ""
-        is_told = reasons["wrong"] == row["wrong"] and (
+        is_shown = reasons["wrong"] == row["wrong"] and (
             row["record"] == reasons["actuation"] or not row["marks"]
         )
-        if not full and not row["discarded"] and (is_told or not (row["wrong"] or row["marks"])):
+        if not full and not row["discarded"] and (is_shown or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
             out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")

@@ -74,29 +74,29 @@ _FATES: Final = {
 
 def first_line(answers: Sequence[Reasons]) -> str:
     """Answer the question in one line, from the answers of one coalition or of several."""
-    found = answers[0]
-    if any("realm" not in each for each in answers):
+    first = answers[0]
+    if any("realm" not in answer for answer in answers):
         return "The node runs an earlier version of Comity. Restart it to get the answer in one line."
-    if found["what"] != "asset":
-        return _of_steps(answers)
-    if column := next((each["column"] for each in answers if each["column"]), ""):
-        line = _of_column(joined(verdict_on_asset(each, of_version=True) for each in answers), column)
+    if first["what"] != "asset":
+        return _run_line(answers)
+    if column := next((answer["column"] for answer in answers if answer["column"]), ""):
+        line = _column_line(joined(verdict_on_asset(answer, of_version=True) for answer in answers), column)
         return f"{line.replace(f' {OUTDATED}', '')} {OUTDATED}" if any(map(is_outdated, answers)) else line
-    return _of_asset(joined(map(verdict_on_asset, answers)))
+    return _asset_line(joined(map(verdict_on_asset, answers)))
 
 
-def _of_steps(answers: Sequence[Reasons]) -> str:
+def _run_line(answers: Sequence[Reasons]) -> str:
     """Name the asset of a run or an intent that has fared worst, and count the assets that were written."""
-    found, by_slot = answers[0], dict[tuple[str, str], list[Verdict]]()
-    for verdict in (each for answer in answers for each in verdicts_of(answer)):
+    first, by_slot = answers[0], dict[tuple[str, str], list[Verdict]]()
+    for verdict in (part for answer in answers for part in verdicts_of(answer)):
         by_slot.setdefault((verdict.asset, verdict.step), []).append(verdict)
-    verdicts = [joined(each) for each in by_slot.values()]
-    run = f"Run {named(found['name'])}" if found["what"] == "run" else ""
-    refusals = [said for each in answers for said in each["refused"] if not is_of_copy(said)]
-    failed = {each.step for each in verdicts if each.state <= State.STOPPED or each.state is State.WRITTEN}
-    if run and (others := [said for said in refusals if said["step"] not in failed]):
+    verdicts = [joined(parts) for parts in by_slot.values()]
+    run = f"Run {named(first['name'])}" if first["what"] == "run" else ""
+    refusals = [row for answer in answers for row in answer["refused"] if not is_of_copy(row)]
+    failed = {part.step for part in verdicts if part.state <= State.STOPPED or part.state is State.WRITTEN}
+    if run and (others := [row for row in refusals if row["step"] not in failed]):
         where = f"at the step {named(others[0]['step'])}" if others[0]["step"] else "before its first step"
-        if not any(each.state in (State.REFUSED, State.FAILED) for each in verdicts):
+        if not any(verdict.state in (State.REFUSED, State.FAILED) for verdict in verdicts):
             return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
     if not verdicts:
         return f"{run} has no intent that this node knows."
@@ -104,36 +104,36 @@ def _of_steps(answers: Sequence[Reasons]) -> str:
         verdict for verdict in verdicts if verdict.state not in (State.SERVED, State.OFFERED)
     ] or verdicts
     worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
-    if len(verdicts) == 1 or any(each["intents_more"] for each in answers):
-        return f"{run}: {_of_asset(worst)}" if run else _of_asset(worst)
-    written = sum(each.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED) for each in verdicts)
+    if len(verdicts) == 1 or any(answer["intents_more"] for answer in answers):
+        return f"{run}: {_asset_line(worst)}" if run else _asset_line(worst)
+    written = sum(part.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED) for part in verdicts)
     count = f"{run or 'The step'} has a recorded write for {written} of {len(verdicts)} requested assets."
-    return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_of_asset(worst)}"
+    return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
 
 
-def _of_asset(verdict: Verdict) -> str:
+def _asset_line(verdict: Verdict) -> str:
     from comity.protocol.pooling.records import is_answer
 
     name, limits = verdict.label, _limits(verdict.effects)
-    reasons = [reason for each in verdict.effects for reason in each.reasons]
+    reasons = [reason for effect in verdict.effects for reason in effect.reasons]
     if len(set(reasons)) > REASONS_MAX:
         # Some of the rules would seem to explain all effects.
         reasons = ["several rules apply"]
     if verdict.state in _SENTENCES:
-        said = _because(_SENTENCES[verdict.state].format(name), verdict.reasons)
+        line = _because(_SENTENCES[verdict.state].format(name), verdict.reasons)
     elif verdict.state in _UNWRITTEN:
-        said = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
+        line = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
     elif not limits and is_answer(verdict.asset):
-        said = f"{name} was written as the answer to a question."
+        line = f"{name} was written as the answer to a question."
     elif not limits:
-        said = f"{name} was written, and no rule restricted it."
+        line = f"{name} was written, and no rule restricted it."
     elif verdict.is_checked:
-        said = _because(f"{name} was permitted{limits}", reasons) + f" {_CHECKED}"
+        line = _because(f"{name} was permitted{limits}", reasons) + f" {_CHECKED}"
     elif verdict.columns:
-        said = _because(f"{name} was written{limits}", reasons)
+        line = _because(f"{name} was written{limits}", reasons)
     else:
-        said = _because(f"{name} was permitted{limits}, and written", reasons) + f" {_UNSEEN}"
-    return " ".join((said, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
+        line = _because(f"{name} was permitted{limits}, and written", reasons) + f" {_UNSEEN}"
+    return " ".join((line, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
 
 
 def _limits(effects: Iterable[Effect]) -> str:
@@ -153,23 +153,23 @@ def _limits(effects: Iterable[Effect]) -> str:
 def _strictest(effects: Iterable[Effect]) -> list[Effect]:
     """Keep the strictest effect on each column, and each effect on rows once."""
     order = list(_FATES)
-    found: dict[str, Effect] = {}
+    strictest: dict[str, Effect] = {}
     for effect in sorted(
         effects, key=lambda effect: order.index(effect.fate) if effect.fate in order else len(order)
     ):
-        found.setdefault(effect.column.casefold() or effect.fate, effect)
-    return list(found.values())
+        strictest.setdefault(effect.column.casefold() or effect.fate, effect)
+    return list(strictest.values())
 
 
-def _of_column(verdict: Verdict, column: str) -> str:
+def _column_line(verdict: Verdict, column: str) -> str:
     name, asset, key = named(column), verdict.label, column.casefold()
     is_written = verdict.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED)
     if not is_written and verdict.state not in _UNWRITTEN:
-        return f"No record says what became of the column {name}. {_of_asset(verdict)}"
-    about = [each for each in verdict.effects if each.column.casefold() == key]
-    fate = next((each.fate for each in _strictest(about)), "")
-    reasons = [reason for each in about if each.fate == fate for reason in each.reasons]
-    is_declared = not verdict.declared or key in {each.casefold() for each in verdict.declared}
+        return f"No record says what became of the column {name}. {_asset_line(verdict)}"
+    about = [effect for effect in verdict.effects if effect.column.casefold() == key]
+    fate = next((effect.fate for effect in _strictest(about)), "")
+    reasons = [reason for effect in about if effect.fate == fate for reason in effect.reasons]
+    is_declared = not verdict.declared or key in {other.casefold() for other in verdict.declared}
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     if not verdict.columns:
         if fate:
@@ -196,7 +196,7 @@ def _of_column(verdict: Verdict, column: str) -> str:
         answer = _because(f"The column {name} of {asset} {became}", reasons)
         is_unread = key not in map(str.casefold, verdict.withheld)
         answer += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
-    elif key in {each.casefold() for each in verdict.columns}:
+    elif key in {other.casefold() for other in verdict.columns}:
         answer = f"The column {name} of {asset} was kept."
     elif copies:
         answer = f"{asset} has no column {name}."
@@ -214,9 +214,9 @@ def _of_column(verdict: Verdict, column: str) -> str:
 
 def _because(opening: str, reasons: Iterable[str]) -> str:
     """End a sentence with its first reasons."""
-    every = list(dict.fromkeys(reasons))
-    if len(every) > 1:
-        clauses = [_FULL_STOP.sub("", reason) for reason in every[:REASONS_MAX]]
-        return f"{opening}: {'; '.join(clauses)}." + " There are more reasons." * (len(every) > REASONS_MAX)
-    text = f"{opening}: {every[0]}" if any(every) else opening
+    unique = list(dict.fromkeys(reasons))
+    if len(unique) > 1:
+        clauses = [_FULL_STOP.sub("", reason) for reason in unique[:REASONS_MAX]]
+        return f"{opening}: {'; '.join(clauses)}." + " There are more reasons." * (len(unique) > REASONS_MAX)
+    text = f"{opening}: {unique[0]}" if any(unique) else opening
     return text if text.endswith((".", "]")) else f"{text}."

@@ -46,26 +46,26 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
     for version in indexed_versions(hand.reader(), asset):
         if at_sign and version["partition"] != partition:
             continue
-        found = search(hand.home, bytes.fromhex(version["index"]), text)
-        if isinstance(found, str):
-            report["unchecked"].append({**version, "problem": found})
+        match = search(hand.home, bytes.fromhex(version["index"]), text)
+        if isinstance(match, str):
+            report["unchecked"].append({**version, "problem": match})
             continue
-        column, has_subject = found
+        column, has_subject = match
         report["searched"] += 1
         if has_subject:
             report["decisions"].append({**version, "column": column})
     if what and not report["searched"] and not report["unchecked"]:
-        there = {slot_of(each["asset"], each["partition"]) for each in indexed_versions(hand.reader())}
-        near = ", ".join(difflib.get_close_matches(what, there, 5, 0)) or "none"
+        indexed = {slot_of(row["asset"], row["partition"]) for row in indexed_versions(hand.reader())}
+        near = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
         raise ConfigError(
             f"no version of {what!r:.120} has an index of subjects; the nearest with one: {near}"
         )
-    show(report, at.as_json, lambda out: _say(out, report))
+    show(report, at.as_json, lambda out: _say_report(out, report))
     if report["unchecked"]:
         raise typer.Exit(NEGATIVE)
 
 
-def _say(out: Console, report: SubjectReport) -> None:
+def _say_report(out: Console, report: SubjectReport) -> None:
     if not report["searched"] and not report["unchecked"]:
         out.print(
             "No version of your assets has an index of subjects. An asset gets one if its metadata"
@@ -82,26 +82,26 @@ def _say(out: Console, report: SubjectReport) -> None:
         out.print("The answer is incomplete. Restore subjects/ and keys/data.secret in the node directory.")
 
 
-def _say_decision(out: Console, made: SubjectDecision) -> None:
-    realm = "" if made["realm"] == "production" else f", in {made['realm']}"
-    out.print(f"{when(made['at'])}  {_version(made)}{realm}")
-    out.print(f"  purpose   {made['purpose']}")
-    out.print(f"  asked by  {made['requester'] or 'not known: the intent was pruned'}")
-    out.print(f"  code      {short(made['code']) or 'not known: the intent was pruned'}")
-    for version in made["inputs"][:INPUTS_SHOWN_MAX]:
+def _say_decision(out: Console, decision: SubjectDecision) -> None:
+    realm = "" if decision["realm"] == "production" else f", in {decision['realm']}"
+    out.print(f"{when(decision['at'])}  {_version(decision)}{realm}")
+    out.print(f"  purpose   {decision['purpose']}")
+    out.print(f"  asked by  {decision['requester'] or 'not known: the intent was pruned'}")
+    out.print(f"  code      {short(decision['code']) or 'not known: the intent was pruned'}")
+    for version in decision["inputs"][:INPUTS_SHOWN_MAX]:
         out.print(f"  from      {_version(version)}")
-    if (more := len(made["inputs"]) - INPUTS_SHOWN_MAX) > 0:
+    if (more := len(decision["inputs"]) - INPUTS_SHOWN_MAX) > 0:
         out.print(f"  from      {more} more, which --json lists")
-    out.print(f"  permit    {short(made['permit'])}")
-    rows = f"the rows with this subject in the column {named(made['column'])}"
-    if made["state"] == "current":
+    out.print(f"  permit    {short(decision['permit'])}")
+    rows = f"the rows with this subject in the column {named(decision['column'])}"
+    if decision["state"] == "current":
         out.print(f"  decision  in the current table: {rows}")
     else:
-        out.print(f"  decision  this version {_STATES[made['state']]}. If your store has kept it: {rows}")
+        out.print(f"  decision  this version {_STATES[decision['state']]}. If your store has kept it: {rows}")
 
 
-def _version(made: DecisionInput) -> str:
-    if not made["asset"]:
-        return f"a version that this node has no record of ({short(made['actuation'])})"
-    slot = slot_of(made["asset"], made["partition"])
-    return f"{slot}, generation {made['generation']} ({short(made['actuation'])})"
+def _version(version: DecisionInput) -> str:
+    if not version["asset"]:
+        return f"a version that this node has no record of ({short(version['actuation'])})"
+    slot = slot_of(version["asset"], version["partition"])
+    return f"{slot}, generation {version['generation']} ({short(version['actuation'])})"

@@ -62,8 +62,8 @@ class State(IntEnum):
 
 
 _UNDECIDED: Final = {
-    each.name.lower(): each
-    for each in (State.DEFERRED, State.HELD, State.ASKING, State.SEEN, State.EXPIRED, State.WITHDRAWN)
+    state.name.lower(): state
+    for state in (State.DEFERRED, State.HELD, State.ASKING, State.SEEN, State.EXPIRED, State.WITHDRAWN)
 }
 
 
@@ -111,16 +111,16 @@ class Verdict:
 
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
     """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
-    every = list(verdicts)
-    newest = max(every, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
+    parts = list(verdicts)
+    newest = max(parts, key=lambda verdict: (verdict.at, verdict.generation, -verdict.state))
     # One run can ask twice, and only some coalitions may have decided on its second request.
-    same = [one for one in every if one.run == newest.run and not 0 < one.generation < newest.generation]
+    same = [part for part in parts if part.run == newest.run and not 0 < part.generation < newest.generation]
     worst = min(same, key=lambda verdict: verdict.state)
     return replace(
         worst,
-        reasons=tuple(said for each in same if each.state is worst.state for said in each.reasons),
-        effects=tuple(effect for each in same for effect in each.effects),
-        notes=tuple(dict.fromkeys(note for each in same for note in each.notes)),
+        reasons=tuple(reason for part in same if part.state is worst.state for reason in part.reasons),
+        effects=tuple(effect for part in same for effect in part.effects),
+        notes=tuple(dict.fromkeys(note for part in same for note in part.notes)),
     )
 
 
@@ -149,28 +149,28 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
     label = slot_of(asset, reasons["partition"] or "")
     if reasons["observed"]:
         return Verdict(asset, label, State.AUDITED, reasons["now"])
-    told = intents_meant(reasons)
-    behind = [each for each in told if any(v["actuation"] == reasons["actuation"] for v in each["written"])]
+    requests = intents_meant(reasons)
+    behind = [row for row in requests if any(v["actuation"] == reasons["actuation"] for v in row["written"])]
     if of_version and behind:
         return _verdict(reasons, behind[0], asset)
-    if told:
-        verdict = _verdict(reasons, told[0], asset)
+    if requests:
+        verdict = _verdict(reasons, requests[0], asset)
     elif reasons["actuation"]:
         # Its intent was pruned, or is not held here.
         verdict = Verdict(asset, label, State.INVALIDATED if wrong else State.RECORDED)
     else:
         verdict = Verdict(asset, label, State.UNKNOWN if reasons["governed"] else State.UNGOVERNED)
-    failures = [each for each in reasons["refused"] if not is_of_copy(each)]
+    failures = [refusal for refusal in reasons["refused"] if not is_of_copy(refusal)]
     if failures and (failures[0]["run"] != verdict.run or verdict.state > State.WITHDRAWN):
-        said = failures[0]
-        verdict = Verdict(asset, label, State.STOPPED, said["at"], said["run"], reasons=(_message(said),))
+        last = failures[0]
+        verdict = Verdict(asset, label, State.STOPPED, last["at"], last["run"], reasons=(_message(last),))
     notes = list(verdict.notes)
     notes += _notes_on_version(reasons, verdict.state)
     if is_outdated(reasons):
         notes.append(OUTDATED)
     if reasons.get("unvouched"):
         notes.append("It has no voucher in force.")
-    if reasons["actuation"] and not reasons["governed"] and not any(map(_has_sources, told)):
+    if reasons["actuation"] and not reasons["governed"] and not any(map(_has_sources, requests)):
         notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(reasons["refused"]):
         has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
@@ -200,22 +200,22 @@ def _has_sources(request: ReasonIntent) -> bool:
     """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
     groups = request["intent"]["body"]["classes"]
     return bool(request["intent"]["inputs"]) or any(
-        one.get("crossings") or one.get("parents") for one in groups
+        group.get("crossings") or group.get("parents") for group in groups
     )
 
 
 def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
     """Return the intents that explain an asset: the newest request that came after its versions, then theirs."""
     asset, wrong = reasons["name"], reasons["wrong"]
-    every = [of_asset(each, asset) for each in reasons["intents"]]
+    requests = [of_asset(request, asset) for request in reasons["intents"]]
     behind = [
-        each
+        request
         for version in (wrong["actuation"] if wrong else "", reasons["actuation"])
-        for each in every
-        if any(row["actuation"] == version for row in each["written"])
+        for request in requests
+        if any(row["actuation"] == version for row in request["written"])
     ]
     last = max(reasons["generation"], wrong["generation"] if wrong else 0)
-    since = max((each["intent"]["at"] for each in behind), default=0)
+    since = max((request["intent"]["at"] for request in behind), default=0)
 
     def is_later(asked: IntentDetails) -> bool:
         if asked["realm"] != reasons["realm"] and last:
@@ -224,11 +224,11 @@ def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
         wanted = (n for row in asked["assets"] if row["asset"] == asset for n in row["generations"])
         return asked["at"] >= since and max(wanted, default=last + 1) > last
 
-    later = [each for each in every if each not in behind and is_later(each["intent"])]
+    later = [request for request in requests if request not in behind and is_later(request["intent"])]
     # A partner's request for an asset that it may not write says nothing about the asset.
-    of_writer = [each for each in later if asset.startswith(f"{each['intent']['member']}/")]
+    of_writer = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
     later = sorted(of_writer or ([] if behind else later), key=_recency)
-    return [*later[-1:], *{each["intent"]["intent"]: each for each in behind}.values()]
+    return [*later[-1:], *{request["intent"]["intent"]: request for request in behind}.values()]
 
 
 def _recency(request: ReasonIntent) -> tuple[int, ...]:
@@ -282,19 +282,20 @@ def failures_of(request: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list
     """Return why the newest work for an intent failed, if that is known."""
     if request["work"] and request["work"][-1]["discarded"] and not is_served(request["work"][-1]):
         return [
-            f"its result was discarded, because of {term(one)}" for one in request["work"][-1]["discarded"]
+            f"its result was discarded, because of {term(cause)}"
+            for cause in request["work"][-1]["discarded"]
         ]
     runs = {request["intent"]["run"], *(row["run"] for row in request["work"])}
     last = max((row["at"] for row in request["work"]), default=request["intent"]["at"])
     # The step of a graph has the graph's name before its own.
     step = f"{request['intent']['step']}."
     return [
-        _message(said)
-        for said in refused
-        if said["run"] in runs
-        and said["at"] >= last
-        and f"{said['step']}.".startswith(step)
-        and not is_of_copy(said)
+        _message(refusal)
+        for refusal in refused
+        if refusal["run"] in runs
+        and refusal["at"] >= last
+        and f"{refusal['step']}.".startswith(step)
+        and not is_of_copy(refusal)
     ]
 
 
@@ -323,20 +324,25 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
     )
     verdict = replace(verdict, generation=max(wanted, default=0), copies=sentences)
     if version is None and asked["standing"] in _UNDECIDED:
-        causes = [_reason(one) for one in asked["causes"] if one["mode"] != "restrict"]
+        causes = [_reason(cause) for cause in asked["causes"] if cause["mode"] != "restrict"]
         reasons = [*(f"it needs {_reason(need)}" for need in asked["needs"]), *causes]
         return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
     if decided is None or not decided["outputs"]:
         groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
-        said = [one for group in groups for one in group["causes"] if because(group, one) == "because"]
+        decisive = [
+            cause for group in groups for cause in group["causes"] if because(group, cause) == "because"
+        ]
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
-        reasons = [_reason(one) for one in sorted(said or asked["causes"], key=lambda one: not one["rule"])]
-        reviews = (one for group in groups for one in group["needs"] if one["code"] == "code_review")
-        reasons = [*dict.fromkeys(f"it needs {_reason(one)}" for one in reviews if is_waiting), *reasons]
+        reasons = [
+            _reason(cause)
+            for cause in sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"])
+        ]
+        reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
+        reasons = [*dict.fromkeys(f"it needs {_reason(need)}" for need in reviews if is_waiting), *reasons]
         return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
     partition = version["partition"] if version else explanation["partition"]
-    output = next((one for one in decided["outputs"] if one["partition"] == partition), decided["outputs"][0])
+    output = next((row for row in decided["outputs"] if row["partition"] == partition), decided["outputs"][0])
     effects = tuple(_effects(request, output, version, explanation["column"]))
     if not effects and decided["outcome"] == "restrict":
         effects = (Effect("with restrictions", "", _reasons(_causes(request))),)
@@ -349,7 +355,7 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
-        return _written(verdict, version)
+        return _written_verdict(verdict, version)
     if any(map(is_served, request["work"])):
         return replace(verdict, state=State.SERVED)
     if failures := failures_of(request, explanation["refused"]):
@@ -363,7 +369,7 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
     )
 
 
-def _written(verdict: Verdict, version: WrittenVersion) -> Verdict:
+def _written_verdict(verdict: Verdict, version: WrittenVersion) -> Verdict:
     wrong = version["wrong"]
     if wrong is None:
         return replace(verdict, state=State.WRITTEN)
@@ -407,10 +413,10 @@ def _effects(
         yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
     # If an output declares no columns, the causes name the classes whose columns are dropped.
     followed = causes if not declared and not output["all_columns"] else []
-    classes = sorted({name for one in followed for name in listed_in(one, "column_classes") if name})
+    classes = sorted({name for cause in followed for name in listed_in(cause, "column_classes") if name})
     for name in dropped:
         if declared:
-            yield Effect(DROPPED, name, _reasons(one for one in causes if name in listed_in(one, "columns")))
+            yield Effect(DROPPED, name, _reasons(row for row in causes if name in listed_in(row, "columns")))
         elif not request["classes_withheld"]:
             yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
     for name in classes if not dropped else ():
@@ -442,25 +448,25 @@ def _obliging(
     request: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str
 ) -> list[VoteCause]:
     """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
-    asking = [one for one in request["rule_obligations"] if one["code"] == obligation["code"]]
+    asking = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
     if wanted := obligation["parameters"].get("class"):
-        asking = [one for one in asking if one["parameters"].get("class") == wanted]
+        asking = [rule for rule in asking if rule["parameters"].get("class") == wanted]
     names = {
         column,
         *(copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column),
     }
-    naming = [one for one in asking if names.intersection(columns_of(one["parameters"]))]
-    by_class = [one for one in asking if "class" in one["parameters"]]
+    naming = [rule for rule in asking if names.intersection(columns_of(rule["parameters"]))]
+    by_class = [rule for rule in asking if "class" in rule["parameters"]]
     if len(by_class) > 1 and request["column_classes"]:
-        classes = {one["data_class"] for one in request["column_classes"]}
-        by_class = [one for one in by_class if one["parameters"]["class"] in classes]
-    rules = {one["rule"] for one in ((naming or by_class) if column else asking)}
-    return [one for one in causes if one["rule"] in rules]
+        classes = {origin["data_class"] for origin in request["column_classes"]}
+        by_class = [rule for rule in by_class if rule["parameters"]["class"] in classes]
+    rules = {rule["rule"] for rule in ((naming or by_class) if column else asking)}
+    return [cause for cause in causes if cause["rule"] in rules]
 
 
 def causes_of_classes(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
     wanted = set(classes)
-    return [one for one in causes if wanted.intersection(listed_in(one, "column_classes"))]
+    return [cause for cause in causes if wanted.intersection(listed_in(cause, "column_classes"))]
 
 
 def listed_in(cause: VoteCause, parameter: str) -> list[str]:

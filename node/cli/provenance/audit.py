@@ -117,7 +117,7 @@ def audit(
             before=end,
             classes=tuple(data_class or ()),
             assets=tuple(
-                whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in asset or ()
+                whole_pattern(name, member=member, domains=domains, of_everybody=True) for name in asset or ()
             ),
             purposes=tuple(purpose or ()),
             people=tuple(person or ()),
@@ -142,15 +142,15 @@ def _report(
     hand = at.hand()
     with work("asking the witnesses", as_json=at.as_json):
         asked = cosigned_until(hand, question.before)
-    with sources(hand, names=question.names) as given:
-        written = _write(out, given, question, asked, earlier, with_bundles=with_bundles, as_json=at.as_json)
-        warn(_unknown_names(question, given.past, given.store), strict=False)
+    with sources(hand, names=question.names) as source:
+        written = _write(out, source, question, asked, earlier, with_bundles=with_bundles, as_json=at.as_json)
+        warn(_unknown_names(question, source.past, source.store), strict=False)
     return written
 
 
 def _write(
     out: Path,
-    given: Sources,
+    source: Sources,
     question: Question,
     asked: Checkpointed,
     earlier: EarlierReport | None,
@@ -165,14 +165,14 @@ def _write(
     from comity.node.audit.statement import FORM, Audit
 
     with new_folder(out) as folder, work("reading the store", as_json=as_json) as shown:
-        report = Audit(v=FORM, claim="audit", **given.heading(), question=question, coverage=Coverage())
-        log = LogWriter(given, report, earlier, shown.told)
-        given.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
+        report = Audit(v=FORM, claim="audit", **source.heading(), question=question, coverage=Coverage())
+        log = LogWriter(source, report, earlier, shown.told)
+        source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
         log.write(folder, asked, with_headers=with_bundles)
-        writer = Writer(folder, report, given.store, given.past, given.bundler)
+        writer = Writer(folder, report, source.store, source.past, source.bundler)
         writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
         verdict = writer.conclude(shown.told)
-        given.sign(folder, report)
+        source.sign(folder, report)
     return writer, verdict
 
 
@@ -227,33 +227,33 @@ def _unknown_names(question: Question, past: PastGovernance, store: History) -> 
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
     from comity.node.audit.row_filter import is_named
 
-    policies = [each.body for (kind, _), each in past.governing.items() if kind == "policy"]
+    policies = [record.body for (kind, _), record in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
     classes = {
         *(rule.data_class for rule in rules),
         *(c.column_class for rule in rules for c in rule.classed()),
     }
-    holders = {each.body.subject.removeprefix("spiffe://") for each in store.governance("credential")}
-    made = set(store.newest_versions())
+    holders = {row.body.subject.removeprefix("spiffe://") for row in store.governance("credential")}
+    assets = set(store.newest_versions())
     known = (
-        ("--person", [each for each in question.people if not is_named((each,), holders)], holders),
-        ("--agent", [each for each in question.agents if not is_named((each,), holders)], holders),
+        ("--person", [name for name in question.people if not is_named((name,), holders)], holders),
+        ("--agent", [name for name in question.agents if not is_named((name,), holders)], holders),
         (
             "--asset",
-            [each for each in question.assets if not any(pattern_matches(each, a) for a in made)],
-            made,
+            [name for name in question.assets if not any(pattern_matches(name, a) for a in assets)],
+            assets,
         ),
-        ("--class", question.classes, {*classes, *(each.partition("/")[0] for each in classes)}),
-        ("--purpose", question.purposes, {each.name for policy in policies for each in policy.purposes}),
+        ("--class", question.classes, {*classes, *(name.partition("/")[0] for name in classes)}),
+        ("--purpose", question.purposes, {term.name for policy in policies for term in policy.purposes}),
         (
             "--partner",
             question.partners,
-            {each.id for epoch in past.epochs.values() for each in epoch.members},
+            {member.id for epoch in past.epochs.values() for member in epoch.members},
         ),
     )
     return [
-        f"this node knows no {name} {each}; the nearest are: {', '.join(difflib.get_close_matches(each, there, 5, 0))}"
-        for name, given, there in known
-        for each in given
-        if each not in there
+        f"this node knows no {name} {text}; the nearest are: {', '.join(difflib.get_close_matches(text, names, 5, 0))}"
+        for name, texts, names in known
+        for text in texts
+        if text not in names
     ]

@@ -68,18 +68,18 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
 
     chosen = selection_of(at)
     with work(_FETCHES, as_json=at.as_json):
-        said = at.hand().reader().lineage(name, partition, chosen)
-    if "target" not in said:
+        answer = at.hand().reader().lineage(name, partition, chosen)
+    if "target" not in answer:
         if chosen != Selection():
             warn(
                 ["this lists all partitions: to choose versions, name one with --partition KEY"], strict=False
             )
-        show(said, at.as_json, lambda out: _say_partitions(out, said))
+        show(answer, at.as_json, lambda out: _say_partitions(out, answer))
     elif chosen == Selection():
-        show(said, at.as_json, lambda out: say_lineage(out, said))
+        show(answer, at.as_json, lambda out: say_lineage(out, answer))
     else:
-        show(said, at.as_json, lambda out: _say_chosen(out, said))
-        say_left_out(Listed(said["actuations"], said["next"], said["left_out"]), at)
+        show(answer, at.as_json, lambda out: _say_chosen(out, answer))
+        say_left_out(Listed(answer["actuations"], answer["next"], answer["left_out"]), at)
 
 
 def _say_chosen(out: Console, lineage: Lineage) -> None:
@@ -88,15 +88,15 @@ def _say_chosen(out: Console, lineage: Lineage) -> None:
         ("MADE", "ASSET", "PARTITION", "DECIDED", "STATE", "BY", "ACTUATION"),
         (
             (
-                minute(each["made_at"]) + (" (adopted)" if each.get("adopted") else ""),
-                each["asset"],
-                named(each["partition"]) if each["partition"] else "-",
-                each.get("mode", "-"),
-                each["state"],
-                each.get("requester", each["member"]),
-                short(each["actuation"]),
+                minute(row["made_at"]) + (" (adopted)" if row.get("adopted") else ""),
+                row["asset"],
+                named(row["partition"]) if row["partition"] else "-",
+                row.get("mode", "-"),
+                row["state"],
+                row.get("requester", row["member"]),
+                short(row["actuation"]),
             )
-            for each in lineage["actuations"]
+            for row in lineage["actuations"]
         ),
         "No such versions.",
     )
@@ -110,8 +110,8 @@ def _say_partitions(out: Console, listing: PartitionList) -> None:
         out,
         ("PARTITION", "GENERATION", "MADE", "ACTUATION"),
         (
-            (named(each["partition"]), each["generation"], minute(each["made_at"]), short(each["actuation"]))
-            for each in listing["partitions"]
+            (named(row["partition"]), row["generation"], minute(row["made_at"]), short(row["actuation"]))
+            for row in listing["partitions"]
         ),
         "",
     )
@@ -119,34 +119,37 @@ def _say_partitions(out: Console, listing: PartitionList) -> None:
 
 def say_lineage(out: Console, lineage: Lineage) -> None:
     """Print the versions, each before those that it was made from. Distant versions are only counted."""
-    by_id = {each["actuation"]: each for each in lineage["actuations"]}
+    by_id = {row["actuation"]: row for row in lineage["actuations"]}
     # The node lists the nearest first.
     near, far = lineage["actuations"][:NEAR_MAX], lineage["actuations"][NEAR_MAX:]
     waiting = [(lineage["target"], 0)]
     shown: set[str] = set()
-    told = {each["actuation"] for each in near} | set(lineage["missing"])
+    near_ids = {row["actuation"] for row in near} | set(lineage["missing"])
     while waiting:
         actuation, depth = waiting.pop()
         indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps back: " if depth > INDENTS_MAX else "")
-        each = by_id.get(actuation)
-        if each is None:
+        version = by_id.get(actuation)
+        if version is None:
             out.print(f"{indent}{short(actuation)}  not held here")
             continue
         again = " (as above)" if actuation in shown else ""
-        slot = slot_of(each["asset"], each["partition"])
-        where = f"  in {each['coalition']}" if "coalition" in each else ""
+        slot = slot_of(version["asset"], version["partition"])
+        where = f"  in {version['coalition']}" if "coalition" in version else ""
         out.print(f"{indent}{slot}  {short(actuation)}{where}{again}")
         if again:
             continue
         shown.add(actuation)
         indent = "  " * min(depth, INDENTS_MAX)
-        _say_version(out, each, indent)
-        inputs = [input_id for input_id in each["inputs"] if input_id in told]
-        if len(inputs) < len(each["inputs"]):
+        _say_version(out, version, indent)
+        inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
+        if len(inputs) < len(version["inputs"]):
             out.print(
-                f"{indent}  it was also made from {counted(len(each['inputs']) - len(inputs), 'version')} further back"
+                f"{indent}  it was also made from {counted(len(version['inputs']) - len(inputs), 'version')}"
+                " further back"
             )
-        inputs += [i for crossing in each.get("crossings", ()) for i in crossing["actuations"] if i in told]
+        inputs += [
+            i for crossing in version.get("crossings", ()) for i in crossing["actuations"] if i in near_ids
+        ]
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
         _say_far(out, far, len(near))
@@ -186,8 +189,8 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
         out.print(f"{indent}    {sentence}")
     if withheld := version.get("columns_withheld"):
         # Only a record that names the columns of a version says what the table has.
-        said = "withheld columns" if version["columns"] else "the permit withholds the columns"
-        out.print(f"{indent}    {said}: {', '.join(withheld)}")
+        label = "withheld columns" if version["columns"] else "the permit withholds the columns"
+        out.print(f"{indent}    {label}: {', '.join(withheld)}")
     if version.get("mode") == "restrict" and not version["columns"]:
         out.print(f"{indent}    Comity has not seen the columns of this version")
     if version["media_type"].endswith(OLDER_ROWS):
@@ -237,9 +240,9 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
     by_asset: dict[str, list[int]] = {}
     for version in far:
         by_asset.setdefault(version["asset"], []).append(version["made_at"])
-    for asset, made in sorted(by_asset.items()):
-        out.print(f"  {asset}: {len(made)}, written {when(min(made))} to {when(max(made))}")
-    wrong = [each for each in far if each.get("against") or each.get("marks")]
+    for asset, times in sorted(by_asset.items()):
+        out.print(f"  {asset}: {len(times)}, written {when(min(times))} to {when(max(times))}")
+    wrong = [row for row in far if row.get("against") or row.get("marks")]
     for version in wrong[:WRONG_MAX]:
         out.print(f"  {version['asset']}  {short(version['actuation'])}")
         _say_wrong(out, version, "    ")
@@ -338,8 +341,8 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         lines, left_out = in_toto.statements(bundle, member, key)
         if not lines:
             raise ConfigError(
-                f"no version in this lineage gets a statement. {_reason(left_out[0])}. Export a bundle instead, or use"
-                " --format prov"
+                f"no version in this lineage gets a statement. {_why_left_out(left_out[0])}. Export a bundle instead,"
+                " or use --format prov"
             )
         keys = [dsse.described_key(key.public, member, "node_certificate")]
         written = counted(len(lines), "signed statement")
@@ -356,7 +359,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         for entry in keys if form is Format.IN_TOTO else ():
             console.print(f"Public key (Ed25519): {entry['public']}", f"Key id: {entry['id']}")
         for entry in left_out[:LEFT_OUT_MAX]:
-            console.print(f"{_reason(entry)}.")
+            console.print(f"{_why_left_out(entry)}.")
         if len(left_out) > LEFT_OUT_MAX:
             console.print(f"{len(left_out) - LEFT_OUT_MAX} more are left out, and --json lists them.")
 
@@ -364,7 +367,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
     show(value, as_json, say)
 
 
-def _reason(version: dict[str, str]) -> str:
+def _why_left_out(version: dict[str, str]) -> str:
     return f"{named(version['name'])} ({short(version['actuation'])}) is left out: {version['why']}"
 
 

@@ -62,25 +62,25 @@ def usage(
             )
         _compare(at, compare)
         return
-    with sources(at.hand(), names=names) as given, work("reading the store", as_json=at.as_json):
-        begin, end = period_of(since, until, given.past.now)
-        lines = lines_of(given.store, given.past, begin, end)
+    with sources(at.hand(), names=names) as source, work("reading the store", as_json=at.as_json):
+        begin, end = period_of(since, until, source.past.now)
+        lines = lines_of(source.store, source.past, begin, end)
         if out is not None:
             with new_folder(out) as folder:
                 write_lines(folder, lines)
-                given.sign(folder, Usage(claim="usage", **given.heading(), since=begin, before=end))
+                source.sign(folder, Usage(claim="usage", **source.heading(), since=begin, before=end))
 
     def say(console: Console) -> None:
         cells = (
             (
-                e.member,
-                e.holder,
-                short(e.credential),
-                e.asset,
-                e.materializations,
-                *("-" if count is None else count for count in (e.rows, e.size)),
+                line.member,
+                line.holder,
+                short(line.credential),
+                line.asset,
+                line.materializations,
+                *("-" if count is None else count for count in (line.rows, line.size)),
             )
-            for e in lines
+            for line in lines
         )
         heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
         table(console, heads, cells, "Nothing was written in this period.")
@@ -98,34 +98,34 @@ def _compare(at: CommonOptions, folder: Path) -> None:
     from comity.node.audit.sources import sources
     from comity.node.audit.usage import Usage, disputes, read_lines
 
-    with sources(at.hand(), names=False) as given, work("comparing", as_json=at.as_json):
+    with sources(at.hand(), names=False) as source, work("comparing", as_json=at.as_json):
         # The statement may be older than the newest epoch.
-        first = given.store.coalition
+        first = source.store.coalition
         statement, _ = verified_statement(folder, Roots(first, 0, first, "", 0))
         if statement.claim != "usage":
             raise ConfigError(f"{folder} is a report of `comity audit`: check it with `comity verify`")
         lines = read_lines(folder, statement)
-        said = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
-        found, requested = disputes(given.store, given.past, said, lines)
+        claim = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
+        disputed, requested = disputes(source.store, source.past, claim, lines)
     total = sum(line.materializations for line in lines)
 
     def say(out: Console) -> None:
         out.print(
-            f"{said.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
+            f"{claim.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
         )
         if requested:
             out.print(
                 f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
             )
-        for dispute in found:
+        for dispute in disputed:
             out.print(f"Disputed: {dispute.asset}, under credential {short(dispute.credential)}")
             for record, why in list(dispute.records.items())[:SAID_MAX]:
                 out.print(f"  {record}: {why}")
             if len(dispute.records) > SAID_MAX:
                 out.print(f"  --json names {len(dispute.records) - SAID_MAX} more.")
-        out.print(f"Disputed lines: {len(found)}.")
+        out.print(f"Disputed lines: {len(disputed)}.")
 
-    value = {"member": said.member, "materializations": total, "only_requested": requested}
-    show(value | {"disputed": msgspec.to_builtins(found)}, at.as_json, say)
-    if found:
+    value = {"member": claim.member, "materializations": total, "only_requested": requested}
+    show(value | {"disputed": msgspec.to_builtins(disputed)}, at.as_json, say)
+    if disputed:
         raise typer.Exit(NEGATIVE)

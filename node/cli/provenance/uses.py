@@ -72,8 +72,8 @@ def uses(
         show(descendants, at.as_json, lambda out: _say_made(out, descendants, own))
         return
     with work(_READS, as_json=at.as_json):
-        found = reader.uses(name, begin, end)
-    show(found, at.as_json, lambda out: _say_uses(out, found, own))
+        answer = reader.uses(name, begin, end)
+    show(answer, at.as_json, lambda out: _say_uses(out, answer, own))
 
 
 def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
@@ -83,19 +83,19 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
         ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"),
         (
             (
-                _who(each, own),
-                each["purpose"] or "-",
-                own_name(each["asset"], own),
-                _steps(each),
-                minute(each["last"]),
+                _who(use, own),
+                use["purpose"] or "-",
+                own_name(use["asset"], own),
+                _steps(use),
+                minute(use["last"]),
             )
-            for each in uses["uses"]
+            for use in uses["uses"]
         ),
         f"No use of {slot} is known here.",
     )
     if uses["uses_more"]:
         out.print(f"{uses['uses_more']} more are left out: choose a shorter time with --since and --before.")
-    if any(each["without_result"] for each in uses["uses"]):
+    if any(use["without_result"] for use in uses["uses"]):
         out.print(
             "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
@@ -139,7 +139,7 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
     for member, got in copies.items():
         last, versions = got[0], counted(len(got), "version")
         slot = slot_of(uses["asset"], last["partition"])
-        by = ", ".join(own_name(each.removeprefix("spiffe://"), own) for each in last.get("approved_by", ()))
+        by = ", ".join(own_name(name.removeprefix("spiffe://"), own) for name in last.get("approved_by", ()))
         out.print(
             f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
             f" {last['generation']}{f', approved by {by}' * bool(by)}."
@@ -155,13 +155,13 @@ def _say_made(out: Console, descendants: AssetsMade, own: str) -> None:
         ("ASSET", "FROM", "VERSIONS", "LAST", "COPIES FOR"),
         (
             (
-                own_name(each["asset"], own),
-                first_of([own_name(name, own) for name in each["inputs"]]),
-                each["versions"],
-                minute(each["last"]),
-                ", ".join(EVERY.get(member, member) for member in each["copied_to"]) or "-",
+                own_name(row["asset"], own),
+                first_of([own_name(name, own) for name in row["inputs"]]),
+                row["versions"],
+                minute(row["last"]),
+                ", ".join(EVERY.get(member, member) for member in row["copied_to"]) or "-",
             )
-            for each in descendants["made"]
+            for row in descendants["made"]
         ),
         f"Nothing that was made from {slot_of(descendants['asset'], descendants['partition'])} is known here.",
     )
@@ -172,16 +172,16 @@ def _say_made(out: Console, descendants: AssetsMade, own: str) -> None:
             ("OUT OF DATE", "VERSIONS", "WHO HAD THEM", "COPIES DELETED", "OWN FILES DELETED"),
             (
                 (
-                    own_name(each["asset"], own),
-                    each["versions"],
-                    ", ".join(EVERY.get(member, member) for member in each["had"]),
-                    f"{each['copies_deleted']} of {'at least ' * (each['member'] != own)}{each['copied']}"
-                    if each["copied"]
-                    else ("-" if each["member"] == own else "none known"),
-                    f"{each['deleted']} of {each['versions']}"
-                    + f", says {each['member']}" * bool(each["deleted"]),
+                    own_name(row["asset"], own),
+                    row["versions"],
+                    ", ".join(EVERY.get(member, member) for member in row["had"]),
+                    f"{row['copies_deleted']} of {'at least ' * (row['member'] != own)}{row['copied']}"
+                    if row["copied"]
+                    else ("-" if row["member"] == own else "none known"),
+                    f"{row['deleted']} of {row['versions']}"
+                    + f", says {row['member']}" * bool(row["deleted"]),
                 )
-                for each in old
+                for row in old
             ),
             "",
         )

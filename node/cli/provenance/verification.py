@@ -83,35 +83,35 @@ def publish(
     hand = at.hand()
     checks = [TermForm(code) for code in check or ()]
     if file is not None:
-        name, found = _compared(hand.reader(), name, partition, file)
+        name, differences = _file_diff(hand.reader(), name, partition, file)
         partition = None
-        checks += found
-        if found and not failed:
-            _say_others(name, found[0], as_json=at.as_json)
+        checks += differences
+        if differences and not failed:
+            _say_file_differs(name, differences[0], as_json=at.as_json)
             raise typer.Exit(NEGATIVE)
     form = VerificationForm(name, "failed" if failed else "passed", partition, checks)
-    said = hand.operator().verify_version(form)
+    report = hand.operator().verify_version(form)
 
     def say(out: Console) -> None:
-        slot = slot_of(said.asset, said.partition)
-        out.print(f"{said.outcome}: {slot}, {short(said.actuation)}. Verification {said.verification}")
+        slot = slot_of(report.asset, report.partition)
+        out.print(f"{report.outcome}: {slot}, {short(report.actuation)}. Verification {report.verification}")
         for check_name in checks:
             out.print(f"  {check_name.code}" + (f": {check_name.message}" if check_name.message else ""))
-        if said.outcome == "failed":
+        if report.outcome == "failed":
             out.print(
                 "  it counts: nobody may use the version, and its writer's node rolls it back or quarantines it"
-                if said.counts
+                if report.counts
                 else (
                     "  it does not count: only the writer, an owner or an observer of the policy may invalidate it"
                 )
             )
 
-    show(asdict(said), at.as_json, say)
+    show(asdict(report), at.as_json, say)
     if file is not None and failed:
         raise typer.Exit(NEGATIVE)
 
 
-def _say_others(version: str, difference: TermForm, *, as_json: bool) -> None:
+def _say_file_differs(version: str, difference: TermForm, *, as_json: bool) -> None:
     """Print that a file differs from a version. This is about the file, so nobody else learns of it."""
     value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(difference)]}
 
@@ -123,33 +123,35 @@ def _say_others(version: str, difference: TermForm, *, as_json: bool) -> None:
     )
 
 
-def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) -> tuple[str, list[TermForm]]:
+def _file_diff(
+    reader: NodeClient, name: str, partition: str | None, file: Path
+) -> tuple[str, list[TermForm]]:
     """Return the id of the version that is meant, and how a file differs from its record."""
     from comity.node.client import TermForm
 
     digest, size = _digest_of(file)
-    found = reader.lineage(name, partition)
-    if "partitions" in found:
+    lineage = reader.lineage(name, partition)
+    if "partitions" in lineage:
         raise ConfigError(
-            f"{found['asset']} has {len(found['partitions'])} partitions: name one with --partition"
+            f"{lineage['asset']} has {len(lineage['partitions'])} partitions: name one with --partition"
         )
-    made = next(each for each in found["actuations"] if each["actuation"] == found["target"])
-    if made["bound"] and made["media_type"].partition(";")[0] in TABLES:
+    version = next(row for row in lineage["actuations"] if row["actuation"] == lineage["target"])
+    if version["bound"] and version["media_type"].partition(";")[0] in TABLES:
         raise ConfigError(
-            f"{made['asset']} is a table in a database: its record has a digest of the table, which cannot be "
-            "compared with a file"
+            f"{version['asset']} is a table in a database: its record has a digest of the table, which cannot"
+            " be compared with a file"
         )
-    if not made["bound"]:
-        raise ConfigError(f"{made['asset']} has no content hash, so no file can be compared")
-    if made.get("salted"):
-        digest = salted(digest, _salt_beside(file, made["asset"]))
-    if (made["digest"], made["size"]) == (digest, size):
-        return found["target"], []
+    if not version["bound"]:
+        raise ConfigError(f"{version['asset']} has no content hash, so no file can be compared")
+    if version.get("salted"):
+        digest = salted(digest, _salt_beside(file, version["asset"]))
+    if (version["digest"], version["size"]) == (digest, size):
+        return lineage["target"], []
     message = (
-        f"{file} has {size} bytes with digest {digest[:16]}; generation {made['generation']} of {made['asset']} has"
-        f" {made['size']} with {made['digest'][:16]}"
+        f"{file} has {size} bytes with digest {digest[:16]}; generation {version['generation']} of {version['asset']} has"
+        f" {version['size']} with {version['digest'][:16]}"
     )
-    return found["target"], [TermForm("content_changed", {"asset": made["asset"]}, message=message)]
+    return lineage["target"], [TermForm("content_changed", {"asset": version["asset"]}, message=message)]
 
 
 def _salt_beside(file: Path, asset: str) -> bytes:
@@ -181,30 +183,30 @@ def _digest_of(file: Path) -> tuple[str, int]:
 @command(app, "list", "comity verification list released", "comity verification list released --json")
 def list_said(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """List the reports on a version, and whether each of them counts."""
-    said = at.hand().reader().said_of_version(name, partition)
+    version = at.hand().reader().said_of_version(name, partition)
 
     def say(out: Console) -> None:
-        slot, state = slot_of(said["asset"], said["partition"]), version_state(said["state"])
-        out.print(f"{slot}, generation {said['generation']}, {short(said['actuation'])}: {state}")
+        slot, state = slot_of(version["asset"], version["partition"]), version_state(version["state"])
+        out.print(f"{slot}, generation {version['generation']}, {short(version['actuation'])}: {state}")
         table(
             out,
             ("WHAT", "OUTCOME", "MEMBER", "AT", "COUNTS", "KIND", "RECORD"),
             (
                 (
-                    _looked_at(each),
-                    each["outcome"],
-                    each["member"],
-                    when(each["at"]),
-                    "withdrawn" if each["withdrawn"] else "yes" if each["counts"] else "no",
-                    each["kind"],
-                    short(each["record"]),
+                    _looked_at(report),
+                    report["outcome"],
+                    report["member"],
+                    when(report["at"]),
+                    "withdrawn" if report["withdrawn"] else "yes" if report["counts"] else "no",
+                    report["kind"],
+                    short(report["record"]),
                 )
-                for each in said["said"]
+                for report in version["said"]
             ),
             "There are no reports.",
         )
 
-    show(said, at.as_json, say)
+    show(version, at.as_json, say)
 
 
 def _looked_at(report: VersionReport) -> str:
@@ -230,5 +232,5 @@ def withdraw(
 
     hand = at.hand()
     whole = hand.id_of(record, "verification", "observation")
-    said = hand.operator().withdraw_verification(WithdrawalForm(whole))
-    show_lines(asdict(said), at.as_json, f"Withdrawn by {said.revocation}; every member learns of it.")
+    answer = hand.operator().withdraw_verification(WithdrawalForm(whole))
+    show_lines(asdict(answer), at.as_json, f"Withdrawn by {answer.revocation}; every member learns of it.")

@@ -144,7 +144,7 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
                 require_fingerprint(digits, roots)
                 return roots
     except DecodeError as exc:
-        raise DecodeError(f"{file}: {_no_bundle(bundle, str(exc))}") from exc
+        raise DecodeError(f"{file}: {_why_no_bundle(bundle, str(exc))}") from exc
     raise VerificationError(
         "roots_other",
         f"{file} is from another coalition than this fingerprint, or older than it."
@@ -161,7 +161,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 
-    found = fingerprint(pinned).hex()
+    digits = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
     if data.startswith(PROOF_MAGIC):
         from comity.node.cli.provenance.verify_pooled import verify_pooled
@@ -172,7 +172,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         with work("reading the bundle", as_json=as_json) as shown:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
-        raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
+        raise DecodeError(f"{bundle}: {_why_no_bundle(data, str(exc))}") from exc
     contents = Contents(decode_bundle(data).records)
     targets = tuple(target | contents.in_words(bytes.fromhex(target["id"])) for target in report.targets)
     report = replace(report, targets=targets)
@@ -180,7 +180,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "verified": True,
         "level": report.level,
         "cosigned": report.cosigned,
-        "fingerprint": found,
+        "fingerprint": digits,
         "coalition": report.coalition.hex(),
         "coalition_name": pinned.name,
         "epoch": report.epoch_number,
@@ -192,9 +192,9 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "notes": list(report.notes),
         "crossed_into": list(report.crossed_into),
         "vouched": vouched_rows(report.vouched),
-        "members_changed": [asdict(each) for each in report.members_changed],
+        "members_changed": [asdict(change) for change in report.members_changed],
     }
-    show(value, as_json, lambda out: _say_report(out, report, pinned, found))
+    show(value, as_json, lambda out: _say_report(out, report, pinned, digits))
 
 
 _EARLIER_ROOTS = (
@@ -212,7 +212,7 @@ _OF_TARGET = {
 _RECORD_OF_BUNDLE = re.compile(r"(?:record|epoch) \d+(?=: )")
 
 
-def _no_bundle(data: bytes, problem: str) -> str:
+def _why_no_bundle(data: bytes, problem: str) -> str:
     """Return why bytes are not a bundle, without the words of the library that reads them."""
     if not data:
         return "not a bundle: the file is empty"

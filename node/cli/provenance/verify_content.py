@@ -38,10 +38,10 @@ class Contents:
 
     def in_words(self, record_id: bytes) -> dict[str, str]:
         """The words of a version's record about its content; empty for another record."""
-        made = decoded(self._records.get(record_id), Actuation)
-        if made is None:
+        version = decoded(self._records.get(record_id), Actuation)
+        if version is None:
             return {}
-        header, content = made.record.header, made.body.content
+        header, content = version.record.header, version.body.content
         if header.governance is None:
             return {}
         is_of_file = content.bound_by is None and not content.salted and header.outcome == "promoted"
@@ -49,22 +49,22 @@ class Contents:
             "seen": enforced(content, [])[1].get("seen", ""),
             "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
             "columns": ", ".join(map(column_as_written, content.columns)),
-            "restrictions": "; ".join(self._restrictions(made.body, header.governance.restrictions)),
+            "restrictions": "; ".join(self._restrictions(version.body, header.governance.restrictions)),
         }
         return {name: text for name, text in words.items() if text}
 
-    def _restrictions(self, made: Actuation, terms: Sequence[Obligation]) -> Iterator[str]:
+    def _restrictions(self, version: Actuation, terms: Sequence[Obligation]) -> Iterator[str]:
         """A permit withholds a class by the keys of its columns. The inputs and the policies have their names."""
-        permitted = read_version(made, self._find)
+        permitted = read_version(version, self._find)
         if permitted is None:
             yield from (obligation_form(term).in_words() for term in terms)
             return
         withheld = permitted.columns_withheld(self._find)
-        entries = filter(None, (policy.entry_for(made.asset) for policy in self._policies))
+        entries = filter(None, (policy.entry_for(version.asset) for policy in self._policies))
         in_policy = (
             column.name for entry in entries for column in entry.classed() if column.name[0] != WILDCARD
         )
-        kept = set(map(str.casefold, made.content.columns))
+        kept = set(map(str.casefold, version.content.columns))
         names = {name.casefold(): name for name in (*in_policy, *withheld) if name.casefold() not in kept}
         classes = {name: permitted.classes_withholding(name) for name in sorted(names.values())}
         for term in terms:
@@ -77,6 +77,6 @@ class Contents:
         ]:
             yield f"leave out {first_of(others)}"
         keys = permitted.keys_withheld()
-        of_classes = (name for name in made.content.columns if keys_of(name) & keys)
+        of_classes = (name for name in version.content.columns if keys_of(name) & keys)
         if exempt := [name for name in of_classes if not permitted.classes_withholding(name)]:
             yield f"exempt {first_of(list(map(column_as_written, exempt)))} from these classes"

@@ -70,7 +70,7 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         statement, unlisted = verified_statement(folder, roots)
         checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
         lines = read_lines(folder, statement) if checked is None else []
-        continues = _compare(folder, roots, checked, demands, shown.told)
+        continues = _check_demands(folder, roots, checked, demands, shown.told)
     headline = (
         headline_of(checked.audit, checked.verdict, checked.unproved) if checked and checked.verdict else None
     )
@@ -87,11 +87,11 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         "unmet": unmet,
     }
     if checked is not None:
-        value |= _value(checked) | {"continues": continues, "headline": headline and headline.value()}
+        value |= _as_json(checked) | {"continues": continues, "headline": headline and headline.value()}
 
     def say(out: Console) -> None:
         if checked is not None:
-            _say_first(out, checked, headline)
+            _say_headline(out, checked, headline)
         out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
         out.print(f"  fingerprint {value['fingerprint']}")
         if not is_pinned:
@@ -117,8 +117,8 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         raise typer.Exit(NEGATIVE)
 
 
-def _compare(
-    folder: Path, roots: Roots, checked: CheckedReport | None, demands: Demands, told: OnProgress
+def _check_demands(
+    folder: Path, roots: Roots, checked: CheckedReport | None, demands: Demands, progress: OnProgress
 ) -> bool | None:
     """Add to the verdict what only the reader knows. Returns whether the report continues the earlier report."""
     if checked is None or checked.verdict is None:
@@ -132,10 +132,10 @@ def _compare(
     with earlier_report(demands.after, roots.coalition, checked.audit.member) as earlier:
         if earlier is not None and earlier.audit.question.before < checked.audit.question.since:
             checked.gap = earlier.audit.question.before, checked.audit.question.since
-        return check_after(checked.verdict, folder, checked.audit, earlier, told) if earlier else None
+        return check_after(checked.verdict, folder, checked.audit, earlier, progress) if earlier else None
 
 
-def _value(checked: CheckedReport) -> dict[str, Any]:
+def _as_json(checked: CheckedReport) -> dict[str, Any]:
     audit, verdict = checked.audit, checked.verdict
     return {
         "level": checked.level,
@@ -159,7 +159,7 @@ def _value(checked: CheckedReport) -> dict[str, Any]:
     }
 
 
-def _say_first(out: Console, checked: CheckedReport, headline: Headline | None) -> None:
+def _say_headline(out: Console, checked: CheckedReport, headline: Headline | None) -> None:
     if checked.difference:
         out.print(f"The report is wrong: {checked.difference}")
     if not checked.audit.is_derived:

@@ -43,7 +43,7 @@ def withheld(
         page = client.withheld(name, page["next"])
         rows += page["withheld"]
     if at_sign:
-        rows = [each for each in rows if each["partition"] == partition]
+        rows = [row for row in rows if row["partition"] == partition]
     is_partners = bool(whole) and member_of(whole) != member
     nothing = f"No obligation has left out any rows of {asset or f'the tables of {member}'}."
     if is_partners:
@@ -57,20 +57,20 @@ def withheld(
             ("ASSET", "AT", "OBLIGATION", "COLUMN", "ROWS", "VALUES"),
             (
                 (
-                    each["asset"] + (f"@{each['partition']}" if each["partition"] else ""),
-                    minute(each["at"]),
-                    each["obligation"],
-                    each["column"],
-                    each["rows"],
-                    _values(each),
+                    row["asset"] + (f"@{row['partition']}" if row["partition"] else ""),
+                    minute(row["at"]),
+                    row["obligation"],
+                    row["column"],
+                    row["rows"],
+                    _values(row),
                 )
-                for each in rows
+                for row in rows
             ),
             nothing,
         )
         if not rows and not is_partners:
             out.print("Rows that a command of `comity exec` leaves out by itself are not known here.")
-        if any(each["values"] for each in rows):
+        if any(row["values"] for row in rows):
             days = counted(page["days"], "day")
             out.print(f"Values are kept for {days}, then only the number of rows. --json has all values.")
         elif rows:

@@ -72,7 +72,7 @@ def adopt(
         "wait_s": float(wait),
     }
     report = _program()(wish, tell)
-    show(report, at.as_json, lambda out: _print(out, report))
+    show(report, at.as_json, lambda out: _say_report(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
     if report["outcome"] == "refuse":
@@ -87,24 +87,23 @@ def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionRepo
     """
     from importlib.metadata import entry_points
 
-    found = list(entry_points(group=ENTRY_POINTS))
-    if not found or find_spec("dagster") is None:
+    entries = list(entry_points(group=ENTRY_POINTS))
+    if not entries or find_spec("dagster") is None:
         raise ConfigError(
             "this command reads a Dagster project, and Dagster is missing. Install it from where Comity was installed:"
             " pip install '/path/to/comity[dagster]'"
         )
-    program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = found[0].load()
+    program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = entries[0].load()
     return program
 
 
-def _print(out: Console, report: AdoptionReport) -> None:
+def _say_report(out: Console, report: AdoptionReport) -> None:
     rows = [
-        (visible_word(each["asset"]), each["partitions"], "adopted", _CONTENT[each["content"] == "bound"])
-        for each in report["adopted"]
+        (visible_word(row["asset"]), row["partitions"], "adopted", _CONTENT[row["content"] == "bound"])
+        for row in report["adopted"]
     ]
     rows += [
-        (visible_word(each["asset"]), each["partitions"], "left out", each["why"])
-        for each in report["left_out"]
+        (visible_word(row["asset"]), row["partitions"], "left out", row["why"]) for row in report["left_out"]
     ]
     table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
     if report["known"]:

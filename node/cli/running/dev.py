@@ -112,12 +112,12 @@ def dev(
     began = time.time()
     from comity.node.dev.folder import dev_folder
 
-    work = _work(dagster, once, materialize, partition, port, unbound)
+    work = _project_work(dagster, once, materialize, partition, port, unbound)
     folder = dev_folder(keep)
     _Session(folder, work, as_json, began).run()
 
 
-def _work(
+def _project_work(
     dagster: str | None,
     once: str,
     materialize: str,
@@ -171,24 +171,24 @@ class _Session:
         from comity.node.dev.processes import DevProcesses
 
         heed_interrupts()
-        household = DevProcesses(self.folder)
+        processes = DevProcesses(self.folder)
         resumed, ready = self.folder.mark.exists(), False
         end: dict[str, Any] = {"reason": "failed"}
         try:
-            made = self._set_up(household, resumed=resumed)
+            setup = self._set_up(processes, resumed=resumed)
             ready = True
             if self.as_json:
-                print_json(made)
+                print_json(setup)
             else:
-                _say_ready(Console(), made, runs=self.runs)
-            end = self._last(household)
+                _say_ready(Console(), setup, runs=self.runs)
+            end = self._run_or_wait(processes)
         except KeyboardInterrupt:
             end = {"reason": "interrupted"}
         finally:
             ignore_interrupts()
-            if household.nodes:
+            if processes.nodes:
                 self._say("Ending the nodes.")
-            household.end()
+            processes.end()
             if not (self.folder.kept and (ready or resumed)):
                 self.folder.clear()
         end |= {
@@ -203,7 +203,7 @@ class _Session:
         elif not end.get("run", {}).get("success"):
             raise typer.Exit(NEGATIVE)
 
-    def _set_up(self, household: DevProcesses, *, resumed: bool) -> dict[str, Any]:
+    def _set_up(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
         """Load the project, and start three nodes. Without a project, they make a first decision."""
         from comity.node.coalition.coalition_file import read_coalition
         from comity.node.dev.dagster_processes import answer_of, load, serve
@@ -216,7 +216,7 @@ class _Session:
             require_resumable(folder)
         folder.make()
         if self.work is not None:
-            self.program = load(household, self.work)
+            self.program = load(processes, self.work)
             self._say("Loading the project")
         if resumed:
             file = read_coalition(folder.coalition)
@@ -230,10 +230,10 @@ class _Session:
             if in_danger and self.runs and sys.stdin.isatty():
                 typer.confirm("Go on?", abort=True)
         self._say("Starting three nodes")
-        household.start_nodes()
-        household.wait_until_voting()
+        processes.start_nodes()
+        processes.wait_until_voting()
         coalition = file.coalition.hex() if file.coalition is not None else ""
-        made: dict[str, Any] = {
+        setup: dict[str, Any] = {
             "ready": True,
             "realm": REALM,
             "coalition": coalition,
@@ -242,49 +242,49 @@ class _Session:
             "kept": folder.kept,
             "members": [
                 {
-                    "member": each.member,
-                    "home": str(each.home.path),
-                    "socket": str(each.home.socket),
-                    "log": str(each.log),
-                    "pid": household.nodes[each.member].pid,
+                    "member": member.member,
+                    "home": str(member.home.path),
+                    "socket": str(member.home.socket),
+                    "log": str(member.log),
+                    "pid": processes.nodes[member.member].pid,
                 }
-                for each in folder.members
+                for member in folder.members
             ],
         }
         if self.work is None:
             answer = make_first_asset(folder)
-            made["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
+            setup["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
         else:
-            made["project"] = project
-            made["unbound"] = self.work.unbound
+            setup["project"] = project
+            setup["unbound"] = self.work.unbound
             if not self.runs:
-                made["webserver"] = serve(household, self.work.port)
+                setup["webserver"] = serve(processes, self.work.port)
         write_file(folder.mark, (json_line({"realm": REALM, "coalition": coalition}) + "\n").encode())
-        made["seconds"] = round(time.time() - self.began, 1)
-        return made
+        setup["seconds"] = round(time.time() - self.began, 1)
+        return setup
 
-    def _last(self, household: DevProcesses) -> dict[str, Any]:
+    def _run_or_wait(self, processes: DevProcesses) -> dict[str, Any]:
         """Run the project once, or wait until something ends the command."""
         from comity.node.dev.dagster_processes import RUN_S_MAX, answer_of
         from comity.node.dev.lifeline import END_S
 
         if self.runs and self.program is not None:
             self.program.tell("go")
-            said = answer_of(self.program, RUN_S_MAX)
+            run = answer_of(self.program, RUN_S_MAX)
             # The project may have something to do at its exit.
             self.program.end(time.monotonic() + END_S)
-            made = [each for each in said["outcomes"] if each["outcome"] in ("execute", "restrict")]
-            at = min((float(each["at"]) for each in made if each["at"]), default=0.0)
-            said["first_made_s"] = round(at - self.began, 1) if at else None
-            return {"reason": "done", "run": said}
+            written = [row for row in run["outcomes"] if row["outcome"] in ("execute", "restrict")]
+            at = min((float(row["at"]) for row in written if row["at"]), default=0.0)
+            run["first_made_s"] = round(at - self.began, 1) if at else None
+            return {"reason": "done", "run": run}
         gone: set[str] = set()
         while True:
             time.sleep(LOOK_EVERY_S)
-            for child in household.others:
+            for child in processes.others:
                 # The program that loaded the project has done its work.
                 if child.process.poll() is not None and child.name.endswith("webserver"):
                     return {"reason": f"{child.name} has ended", "log": str(child.log)}
-            for member, child in household.nodes.items():
+            for member, child in processes.nodes.items():
                 if member not in gone and child.process.poll() is not None:
                     gone.add(member)
                     home = next(e.home.path for e in self.folder.members if e.member == member)
@@ -295,40 +295,40 @@ class _Session:
             Console().print(line)
 
 
-def _say_ready(out: Console, made: dict[str, Any], *, runs: bool) -> None:
+def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
     """Print that the three nodes run, and what to try.
 
     Args:
         runs: whether a job or assets are run once and then everything ends. Then there is nothing to try.
     """
     out.print(
-        f"Ready after {made['seconds']} s: the coalition {made['coalition_name']} ({short(made['coalition'])}), three"
-        f" throw-away members, environment {made['realm']}."
+        f"Ready after {setup['seconds']} s: the coalition {setup['coalition_name']} ({short(setup['coalition'])}),"
+        f" three throw-away members, environment {setup['realm']}."
     )
     if runs:
-        _say_project(out, made["project"])
+        _say_project(out, setup["project"])
         return
     out.print("")
-    rows = ((each["member"], each["pid"], each["home"]) for each in made["members"])
+    rows = ((row["member"], row["pid"], row["home"]) for row in setup["members"])
     table(out, ("MEMBER", "PROCESS", "HOME"), rows, "")
     out.print("")
-    if "first" in made:
+    if "first" in setup:
         out.print(
-            f"A first decision was made, on the asset {made['first']['asset']}: {made['first']['outcome']}."
+            f"A first decision was made, on the asset {setup['first']['asset']}: {setup['first']['outcome']}."
         )
-    if "project" in made:
-        _say_project(out, made["project"])
-        out.print(f"Dagster's webserver answers on {made['webserver']}")
-    _say_next(out, made)
+    if "project" in setup:
+        _say_project(out, setup["project"])
+        out.print(f"Dagster's webserver answers on {setup['webserver']}")
+    _say_next(out, setup)
 
 
-def _say_next(out: Console, made: dict[str, Any]) -> None:
-    third = made["members"][-1]
+def _say_next(out: Console, setup: dict[str, Any]) -> None:
+    third = setup["members"][-1]
     lines = (
         ("comity node status", "the reachable members, and whether anything can be decided"),
         ("comity decision list", "past decisions; `comity decision show ID` tells who voted what, and why"),
         (
-            f"comity lineage show {made['first']['asset'] if 'first' in made else 'ASSET'}",
+            f"comity lineage show {setup['first']['asset'] if 'first' in setup else 'ASSET'}",
             "where an asset comes from",
         ),
         ("comity waiting", "what waits, and for what"),
@@ -339,12 +339,12 @@ def _say_next(out: Console, made: dict[str, Any]) -> None:
         (f"comity node start --home {word(third['home'])}", "it comes back, and the held requests continue"),
     )
     out.print("Try, in another terminal:")
-    out.print(f"  export COMITY_HOME={word(made['members'][0]['home'])}")
+    out.print(f"  export COMITY_HOME={word(setup['members'][0]['home'])}")
     for typed, why in lines:
         out.print(f"  {typed}")
         out.print(f"      {why}")
-    out.print(f"The rules are in {made['folder']}/site. docs/dev.md says how to go on from here.")
-    end = "leaves the folder" if made["kept"] else "removes the folder"
+    out.print(f"The rules are in {setup['folder']}/site. docs/dev.md says how to go on from here.")
+    end = "leaves the folder" if setup["kept"] else "removes the folder"
     out.print(f"Ctrl-C ends the nodes and {end}.")
 
 
@@ -354,9 +354,9 @@ def say_real_stores(out: Console, project: Any) -> bool:
     If the project runs once, only the assets of that run count (`selected`).
     """
     stored = [
-        each
-        for each in project["assets"]
-        if each["stored_by"] and each["asset"] in project.get("selected", (each["asset"],))
+        row
+        for row in project["assets"]
+        if row["stored_by"] and row["asset"] in project.get("selected", (row["asset"],))
     ]
     if not stored:
         return False
@@ -388,7 +388,7 @@ def _say_project(out: Console, project: Any) -> None:
         out.print(
             "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then."
         )
-    loose = [each for each in assets if each["unbound"]]
+    loose = [row for row in assets if row["unbound"]]
     for asset in loose:
         out.print(f"  {asset['asset']}: {asset['unbound']}")
     if loose:
@@ -416,13 +416,13 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
         ("ASSETS", "PARTITION", "OUTCOME", "CONTENT", "INTENT"),
         (
             (
-                ", ".join(each["assets"]) or each["step"],
-                each["partition"] or "-",
-                each["outcome"] + (f" ({', '.join(each['causes'])})" if each["causes"] else ""),
-                each["bound"] or "-",
-                short(each["intent"]) or "-",
+                ", ".join(row["assets"]) or row["step"],
+                row["partition"] or "-",
+                row["outcome"] + (f" ({', '.join(row['causes'])})" if row["causes"] else ""),
+                row["bound"] or "-",
+                short(row["intent"]) or "-",
             )
-            for each in run["outcomes"]
+            for row in run["outcomes"]
         ),
         "No asset was materialized.",
     )

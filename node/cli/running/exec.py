@@ -99,11 +99,11 @@ def exec_process(
     Signals are passed on to the command. Messages of comity go to the error output. With --json the report goes to
     the output, and the output of the command goes to the error output.
     """
-    document = _document(intent, command, wait, run, credential, ticket, at)
-    process = _process()
+    document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
+    process = _load_process()
     _warn_of_purpose(document.values)
     report = process(document, tell)
-    status = _status(report)
+    status = _exit_status(report)
     if at.as_json:
         print_json(report)
     else:
@@ -112,7 +112,7 @@ def exec_process(
         raise typer.Exit(status)
 
 
-def _document(
+def _read_intent_file(
     intent: Path,
     command: list[str],
     wait: int,
@@ -130,7 +130,7 @@ def _document(
     hand = at.hand() if at.home is not None or worker_access() is None else None
     if hand is not None:
         hand.require_made()
-    ours = {
+    options = {
         "home": str(hand.home.path) if hand is not None else "",
         "folder": str(intent.resolve().parent),
         "run": run or uuid.uuid4().hex,
@@ -139,13 +139,13 @@ def _document(
         "quiet_output": at.as_json,
     }
     if ticket is not None:
-        ours["ticket"] = base64.b64encode(read_file(ticket, RECORD_BYTES_MAX)[0]).decode("ascii")
+        options["ticket"] = base64.b64encode(read_file(ticket, RECORD_BYTES_MAX)[0]).decode("ascii")
     if credential:
-        ours["credential"] = hand.id_of(credential, "credential") if hand is not None else credential
-    mine = sorted(ours.keys() & document.values.keys() - {"credential"})
-    if mine:
-        raise document.error((mine[0],), "the command line sets this; remove it from the intent file")
-    return replace(document, values=document.values | ours)
+        options["credential"] = hand.id_of(credential, "credential") if hand is not None else credential
+    repeated = sorted(options.keys() & document.values.keys() - {"credential"})
+    if repeated:
+        raise document.error((repeated[0],), "the command line sets this; remove it from the intent file")
+    return replace(document, values=document.values | options)
 
 
 def _warn_of_purpose(values: Mapping[str, Any]) -> None:
@@ -157,7 +157,7 @@ def _warn_of_purpose(values: Mapping[str, Any]) -> None:
         warn(wanted_purpose_warnings(hand_of(Path(values["home"])), purpose), strict=False)
 
 
-def _process() -> Process:
+def _load_process() -> Process:
     """Return the program that runs processes, from the installed package.
 
     Raises:
@@ -165,15 +165,15 @@ def _process() -> Process:
     """
     from importlib.metadata import entry_points
 
-    found = list(entry_points(group=ENTRY_POINTS))
+    entries = list(entry_points(group=ENTRY_POINTS))
     missing = sorted(name for name in PACKAGES if find_spec(name) is None)
-    if not found or missing:
+    if not entries or missing:
         what = missing[0] if missing else "what keeps files"
         raise ConfigError(
             f"this command needs the packages that read tables, and {what} is missing. Install them from"
             " where Comity was installed: pip install '/path/to/comity[tables]'"
         )
-    process: Process = found[0].load()
+    process: Process = entries[0].load()
     return process
 
 
@@ -186,14 +186,14 @@ def _is_stopped(report: ExecReport) -> bool:
     return report["status"] is None or report["outcome"] in ("refuse", "defer", "held")
 
 
-def _status(report: ExecReport) -> int:
+def _exit_status(report: ExecReport) -> int:
     """Return the exit status for a report."""
     if _is_stopped(report):
         return DEFERRED if report["outcome"] in ("defer", "held") else NEGATIVE
     if report["status"]:
         return int(report["status"])
-    made = [each["became"] for each in report["outputs"].values()]
-    return 0 if _AS_WANTED.issuperset(made) else NEGATIVE
+    results = [output["became"] for output in report["outputs"].values()]
+    return 0 if _AS_WANTED.issuperset(results) else NEGATIVE
 
 
 def _say_report(report: ExecReport) -> None:
@@ -225,14 +225,14 @@ def _say_report(report: ExecReport) -> None:
 
 def _say_outputs(report: ExecReport, intent: str) -> None:
 
-    for name, made in report["outputs"].items():
-        became = made["became"].replace("_", " ")
-        record = f" by {short(made['actuation'])}" if made["actuation"] else ""
-        if made["became"] == "taken_away":
-            tell(f"{name}: a dry run, verified and discarded{record}; {made['file']} is as it was{intent}")
+    for name, output in report["outputs"].items():
+        became = output["became"].replace("_", " ")
+        record = f" by {short(output['actuation'])}" if output["actuation"] else ""
+        if output["became"] == "taken_away":
+            tell(f"{name}: a dry run, verified and discarded{record}; {output['file']} is as it was{intent}")
         else:
-            tell(f"{name}: {became}{record}, {made['file']}{intent}")
-        for change in made["changes"]:
+            tell(f"{name}: {became}{record}, {output['file']}{intent}")
+        for change in output["changes"]:
             tell(f"  {change}")
-        for cause in made["causes"]:
+        for cause in output["causes"]:
             tell(f"  because {term(cause)}")

@@ -155,10 +155,10 @@ def launch(  # options of a command
     if not _PARTITION_TAGS & tags.keys():
         webserver.require_partition(place, partition, select or ())
     ticket = launch_ticket(holder, words)
-    further = (launch_ticket(holder_under(holder, each), words) for each in others)
-    tags |= ticket_tags(b"".join(each.encoded() for each in (ticket, *further)))
+    further = (launch_ticket(holder_under(holder, other), words) for other in others)
+    tags |= ticket_tags(b"".join(record.encoded() for record in (ticket, *further)))
     run = webserver.launch(Launch(place, tuple(select or ()), partition, _config(config), tags))
-    state = _waited(webserver, run, wait)
+    state = _wait_for_end(webserver, run, wait)
     _show(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)
     if wait and state.status != "SUCCESS":
         raise typer.Exit(NEGATIVE if state.ended else DEFERRED)
@@ -177,7 +177,7 @@ def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> 
     show(value, as_json, say)
 
 
-def _waited(webserver: Webserver, run: str, wait_s: int) -> RunState:
+def _wait_for_end(webserver: Webserver, run: str, wait_s: int) -> RunState:
     deadline = time.monotonic() + wait_s
     state = webserver.state(run)
     while not state.ended and time.monotonic() < deadline:
@@ -200,10 +200,10 @@ def _config(path: Path | None) -> dict[str, Any]:
     return cast("dict[str, Any]", value)
 
 
-def _headers(given: list[str]) -> dict[str, str]:
+def _headers(texts: list[str]) -> dict[str, str]:
     """The headers of the environment and of the command line. The latter replace the former, in any case of letters."""
     headers: dict[str, str] = {}
-    for text in (*os.environ.get(HEADERS_VARIABLE, "").splitlines(), *given):
+    for text in (*os.environ.get(HEADERS_VARIABLE, "").splitlines(), *texts):
         name, separator, value = text.partition(":")
         if not separator and text.strip():
             # The text may be a secret, so it is not shown.
@@ -215,9 +215,9 @@ def _headers(given: list[str]) -> dict[str, str]:
     return headers
 
 
-def _tags(given: list[str]) -> dict[str, str]:
+def _tags(texts: list[str]) -> dict[str, str]:
     tags: dict[str, str] = {}
-    for text in given:
+    for text in texts:
         name, separator, value = text.partition("=")
         if not separator or not name or name.startswith("comity/"):
             raise ConfigError(f"--tag {text!r}: write KEY=VALUE; KEY must not begin with comity/")

@@ -125,10 +125,10 @@ def offer(
     if source:
         columns = dict(_parts("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
-        own = OfferForm(
+        form = OfferForm(
             (name or Path(source).stem).lower(), file, asset, columns, _values(value or []), without or []
         )
-        strict = replace(own, least_group=least_group, approval=approval, askers=asker or [])
+        strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
         _change(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
@@ -164,8 +164,8 @@ def _file_and_asset(source: str) -> tuple[str, str]:
     path = Path(source).absolute()
     if not path.is_file():
         return "", source
-    made = actuation_beside(path.resolve())
-    return (str(path), "") if made is None else (str(path.resolve()), made.asset)
+    version = actuation_beside(path.resolve())
+    return (str(path), "") if version is None else (str(path.resolve()), version.asset)
 
 
 def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:

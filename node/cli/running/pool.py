@@ -139,18 +139,18 @@ def _client(at: CommonOptions) -> NodeClient:
 
 
 def _pool(
-    at: CommonOptions, client: NodeClient, wish: PoolRequest, out: Path | None, proof: Path | None
+    at: CommonOptions, client: NodeClient, request: PoolRequest, out: Path | None, proof: Path | None
 ) -> None:
     from comity.steps.course.errors import StepDeferred, StepError
     from comity.steps.pooling import asking
     from comity.steps.pooling.result_table import write_result
 
-    def told(site: str, answer: SiteAnswer) -> None:
+    def say_answer(site: str, answer: SiteAnswer) -> None:
         if not at.as_json:
             tell(asking.in_words(site, answer))
 
     try:
-        outcome = asking.pooled(client, wish, told)
+        outcome = asking.pooled(client, request, say_answer)
     except StepDeferred as exc:
         hint = (
             "Ask the site's operator."
@@ -167,8 +167,8 @@ def _pool(
     except StepError as exc:
         raise exc.node_error or Refused(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
     lines = [f"Recorded as version {short(outcome.version)}. The sites are among its owners."]
-    if wish.table is not None:
-        lines.append(f"Stored as the asset {wish.table[0].name}.")
+    if request.table is not None:
+        lines.append(f"Stored as the asset {request.table[0].name}.")
     if out is not None:
         write_result(outcome.result, out)
         lines.append(f"Wrote {out}.")

@@ -58,9 +58,9 @@ def start(
     )
     hands = [hand] if at.coalition else hands_of(hand)
     (record, body), *others = signed = [issued(h, wish, organization_key=at.organization_key) for h in hands]
-    warnings = [said for each in hands for said in credential_warnings(each, body, named=bool(asset))]
+    warnings = [text for here in hands for text in credential_warnings(here, body, named=bool(asset))]
     warn(warnings, strict=False)
-    done, *_ = [each.deliver(one, None) for each, (one, _) in zip(hands, signed, strict=True)]
+    done, *_ = [here.deliver(credential, None) for here, (credential, _) in zip(hands, signed, strict=True)]
     value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
     value["warnings"] = warnings
 
@@ -90,17 +90,17 @@ def accept(
     from comity.node.signing.publications import publisher_warnings, reference_record
 
     hand, realm = at.hand(), realm_named(name)
-    found = passed(hand, realm)
+    trial = passed(hand, realm)
     author = hand.organization(at.organization_key, hand.coalition_id())
-    record = reference_record(author, found.distributions, [found.code], days=days, seen=found.versions)
+    record = reference_record(author, trial.distributions, [trial.code], days=days, seen=trial.versions)
     done = hand.deliver(record, None)
     warnings = publisher_warnings(hand, author.member)
     warn(warnings, strict=False)
-    value = {"code": found.code, "assets": list(found.assets), "warnings": warnings} | done
+    value = {"code": trial.code, "assets": list(trial.assets), "warnings": warnings} | done
 
     def say(out: Console) -> None:
         out.print(
-            f"{realm} has passed with the code {short(found.code)}: it materialized {', '.join(found.assets)}."
+            f"{realm} has passed with the code {short(trial.code)}: it materialized {', '.join(trial.assets)}."
         )
         if not warnings:
             out.print(f"  Production's permits for this code name the record {short(record.id.hex())}.")
@@ -137,19 +137,19 @@ def end(
         "credentials": list(left.credentials),
         "workers": list(left.workers),
         "intents": list(left.intents),
-        "folders": [str(each) for each in left.folders],
+        "folders": [str(path) for path in left.folders],
         "files": files,
         "bytes": size,
     }
     if not at.as_json:
-        _say(Console(), realm, left, files, size, named=bool(folder))
+        _say_end(Console(), realm, left, files, size, named=bool(folder))
     if not yes and at.can_ask:
         require_yes("End it?")
     previews.end(hand, left, at.organization_key)
     show_lines(value, at.as_json, f"{realm} has ended.")
 
 
-def _say(out: Console, realm: str, left: PreviewContents, files: int, size: int, *, named: bool) -> None:
+def _say_end(out: Console, realm: str, left: PreviewContents, files: int, size: int, *, named: bool) -> None:
     out.print(f"The end of {realm}:")
     for credential in left.credentials:
         out.print(f"  credential {short(credential)} is revoked")

@@ -79,8 +79,8 @@ def _skipped() -> None:
 
 
 _SHARED: Final = {
-    each.__name__: (each, dict(inspect.signature(each, eval_str=True).parameters))
-    for each in (CommonOptions, SigningOptions, ListOptions)
+    options.__name__: (options, dict(inspect.signature(options, eval_str=True).parameters))
+    for options in (CommonOptions, SigningOptions, ListOptions)
 }
 """The classes that the parameter `at` of a command may have, with their options."""
 _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
@@ -127,11 +127,11 @@ class Commands(TyperGroup):
         except _USAGE_ERROR as exc:
             below = [
                 f"{group} {name}"
-                for group, each in self.commands.items()
-                for name in getattr(each, "commands", ())
+                for group, listed in self.commands.items()
+                for name in getattr(listed, "commands", ())
             ]
-            if found := meant_by(args[0], [*self.commands, *below]):
-                exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(found)}?"
+            if meant := meant_by(args[0], [*self.commands, *below]):
+                exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(meant)}?"
             raise
 
     def main(
@@ -195,7 +195,7 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
             return
         from comity.node.cli.terminal.each_coalition import run_in_each
 
-        run_in_each(at.hand().home, lambda one: function(at=replace(at, coalition=one), **given))
+        run_in_each(at.hand().home, lambda name: function(at=replace(at, coalition=name), **given))
 
     return cast("Callable[P, None]", run)
 
@@ -228,16 +228,16 @@ def _reported(command: Callable[P, None]) -> Callable[P, None]:
             raise typer.Exit(OK) from None
         except OSError as exc:
             # Any command may meet a folder of another user or a full disk, wherever it reads or writes.
-            said = exc.strerror or str(exc)
-            fail(ConfigError(f"{exc.filename}: {said}" if exc.filename else said), as_json=as_json)
+            why = exc.strerror or str(exc)
+            fail(ConfigError(f"{exc.filename}: {why}" if exc.filename else why), as_json=as_json)
 
-    taken: Any = run
+    wrapper: Any = run
     if shared is not None:
-        own = inspect.signature(function, eval_str=True).parameters.values()
-        parameters = [*(each for each in own if each.name != "at"), *options.values()]
-        taken.__signature__ = inspect.Signature(parameters)
-        taken.__annotations__ = {each.name: each.annotation for each in parameters}
+        declared = inspect.signature(function, eval_str=True).parameters.values()
+        parameters = [*(option for option in declared if option.name != "at"), *options.values()]
+        wrapper.__signature__ = inspect.Signature(parameters)
+        wrapper.__annotations__ = {option.name: option.annotation for option in parameters}
     # Help breaks lines at the width of the terminal, not as the source does.
     paragraphs = inspect.cleandoc(command.__doc__ or "").split("\n\n")
-    taken.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
-    return cast("Callable[P, None]", taken)
+    wrapper.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+    return cast("Callable[P, None]", wrapper)

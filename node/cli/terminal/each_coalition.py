@@ -22,14 +22,14 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
     Raises:
         ComityError: no coalition knows what the command asks for, or only one that is out could.
     """
-    found = belongings(home)
-    every = list(found.values())
-    chosen, out = present(every), Console()
+    by_home = belongings(home)
+    memberships = list(by_home.values())
+    chosen, out = present(memberships), Console()
     status, unanswered = OK, list[ComityError]()
-    for place, belonging in found.items():
+    for place, belonging in by_home.items():
         if belonging not in chosen:
             continue
-        out.print(f"== {label(belonging, every)} ==")
+        out.print(f"== {label(belonging, memberships)} ==")
         try:
             command(belonging.coalition or belonging.name)
         except NotFoundError as exc:

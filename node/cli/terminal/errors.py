@@ -90,8 +90,8 @@ def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
     if as_json:
         print_json({"error": {"code": code, "message": message, "hint": hint}})
     lines = message.split("\n") if exc.of_lines else [message]
-    said = "\n".join(map(visible, lines))
-    sys.stderr.write(f"comity: {said}\n" + (f"  {visible(hint)}\n" if hint else ""))
+    text = "\n".join(map(visible, lines))
+    sys.stderr.write(f"comity: {text}\n" + (f"  {visible(hint)}\n" if hint else ""))
     raise typer.Exit(status_of(exc))
 
 

@@ -80,13 +80,13 @@ def _label(home: Home | None) -> str:
         if place.has_several:
             from comity.node.coalition.memberships import belongings
 
-            found = belongings(place)
-            every = list(found.values())
-            one = found.get(place) if home is not None and place.undecided is None else None
-            chosen = present(every)
-            if one is None:
+            by_home = belongings(place)
+            memberships = list(by_home.values())
+            current = by_home.get(place) if home is not None and place.undecided is None else None
+            chosen = present(memberships)
+            if current is None:
                 return "NAME" if len(chosen) > 1 else ""
-            return "" if chosen == [one] else label(one, every)
+            return "" if chosen == [current] else label(current, memberships)
     return ""
 
 

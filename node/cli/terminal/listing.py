@@ -80,19 +80,19 @@ def _unknown_words(at: ListOptions, name: ListName, chosen: Selection) -> list[s
     from comity.attestation.policy.releases import class_within
     from comity.node.signing.known_names import known_names, unknown_person
 
-    hand, found = at.hand(), list[str]()
+    hand, warnings = at.hand(), list[str]()
     known = known_names(hand)
     if known is None:
-        return found
+        return warnings
     if chosen.member and chosen.member not in known.domains:
-        found += known.asset_warnings((f"{chosen.member}/**",))
+        warnings += known.asset_warnings((f"{chosen.member}/**",))
     if chosen.asset:
-        found += known.asset_warnings((assets_wanted(at),))
+        warnings += known.asset_warnings((assets_wanted(at),))
     if name == "credentials":
-        found += known.class_warnings(filter(None, (chosen.data_class,)))
-    elif chosen.data_class and not any(class_within(each, chosen.data_class) for each in known.data_classes):
-        found += known.data_class_warnings((chosen.data_class,))
-    return found + unknown_person(hand, chosen.person)
+        warnings += known.class_warnings(filter(None, (chosen.data_class,)))
+    elif chosen.data_class and not any(class_within(kind, chosen.data_class) for kind in known.data_classes):
+        warnings += known.data_class_warnings((chosen.data_class,))
+    return warnings + unknown_person(hand, chosen.person)
 
 
 def seconds_of(name: str, text: str) -> int:
@@ -102,14 +102,14 @@ def seconds_of(name: str, text: str) -> int:
         ConfigError: the text is not a time.
     """
     try:
-        found = datetime.fromisoformat(text) if text else None
+        moment = datetime.fromisoformat(text) if text else None
     except ValueError as exc:
         raise ConfigError(
             f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
         ) from exc
-    if found is None:
+    if moment is None:
         return 0
-    return max(0, int((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()))
+    return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
 
 
 def show_list(page: Listed, at: ListOptions, people: Callable[[Console], None]) -> None:
@@ -126,14 +126,14 @@ def say_left_out(page: Listed, at: ListOptions) -> None:
     from comity.node.client.selections import LEFT_OUT_MAX
 
     if page.next:
-        said = {
+        entries = {
             0: "Older entries are",
             1: "1 older entry is",
             LEFT_OUT_MAX + 1: f"More than {LEFT_OUT_MAX:,} older entries are",
         }.get(page.left_out, f"{page.left_out:,} older entries are")
         sys.stdout.flush()
         (sys.stderr if at.as_json else sys.stdout).write(
-            f"{said} left out. For the next page: --before {page.next}. To choose: --since, --asset,"
+            f"{entries} left out. For the next page: --before {page.next}. To choose: --since, --asset,"
             " --class, --outcome, --person, --member.\n"
         )
     elif not page.rows and not at.as_json and (chosen := _options_of(at)):
@@ -142,7 +142,7 @@ def say_left_out(page: Listed, at: ListOptions) -> None:
 
 def _options_of(at: ListOptions) -> list[str]:
     """The options that choose entries, as somebody would type them."""
-    given = {
+    options = {
         "--since": at.since,
         "--before": at.before,
         "--asset": at.asset,
@@ -151,7 +151,7 @@ def _options_of(at: ListOptions) -> list[str]:
         "--person": at.person,
         "--member": at.member,
     }
-    return [f"{name} {shlex.quote(value)}" for name, value in given.items() if value]
+    return [f"{name} {shlex.quote(value)}" for name, value in options.items() if value]
 
 
 def show_listed(

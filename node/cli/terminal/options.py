@@ -221,7 +221,7 @@ def require_free(out: Path | None, *others: Path, force: bool) -> None:
     Raises:
         ConfigError: there is such a file already.
     """
-    if out is None or force or out.resolve() in {each.resolve() for each in others}:
+    if out is None or force or out.resolve() in {path.resolve() for path in others}:
         return
     if out.exists():
         raise ConfigError(

@@ -102,8 +102,8 @@ def meant_by(word: str, commands: Collection[str]) -> list[str]:
 
     known: dict[str, list[str]] = {}
     for words, meant in _MEANT.items():
-        known |= {each: list(meant) for each in words.split()}
+        known |= {synonym: list(meant) for synonym in words.split()}
     for command in commands:
         known.setdefault(command.rpartition(" ")[2], []).append(command)
     near = get_close_matches(word.lower(), known, n=1, cutoff=0.7)
-    return [f"comity {each}" for each in known[near[0]]] if near else []
+    return [f"comity {name}" for name in known[near[0]]] if near else []

@@ -20,14 +20,14 @@ def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
     continue on a line below. Only a word that is longer than a line makes a longer line.
     """
     columns = list(zip(*rows, strict=True))
-    least = [max(map(cell_len, (line for cell in each for line in _wrapped(cell, 1)))) for each in columns]
+    least = [max(map(cell_len, (line for cell in texts for line in _wrapped(cell, 1)))) for texts in columns]
     groups: list[list[int]] = [[]]
     for index, needed in enumerate(least):
         room = width - (_INDENT if len(groups) > 1 else 0)
-        if groups[-1] and sum(least[each] + _GAP for each in groups[-1]) + needed > room:
+        if groups[-1] and sum(least[other] + _GAP for other in groups[-1]) + needed > room:
             groups.append([])
         groups[-1].append(index)
-    widths = [max(map(cell_len, each)) for each in columns]
+    widths = [max(map(cell_len, texts)) for texts in columns]
     for number, group in enumerate(groups):
         _narrow(widths, least, group, width - (_INDENT if number else 0))
     for row in rows:
@@ -44,7 +44,7 @@ def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
 
 def _narrow(widths: list[int], least: list[int], group: list[int], room: int) -> None:
     """Make the widest columns of a group narrower until the group fits."""
-    excess = sum(widths[each] + _GAP for each in group) - _GAP - room
+    excess = sum(widths[column] + _GAP for column in group) - _GAP - room
     for index in sorted(group, key=lambda column: -widths[column]):
         taken = min(max(excess, 0), widths[index] - least[index])
         widths[index] -= taken

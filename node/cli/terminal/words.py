@@ -67,8 +67,8 @@ def say_facts(out: Console, facts: list[RequestFact]) -> None:
     def quoted(text: str) -> str:
         return shown if (shown := named(text)).startswith('"') else f'"{shown}"'
 
-    width = max((len(each["label"]) for each in facts), default=0)
+    width = max((len(fact["label"]) for fact in facts), default=0)
     for fact in facts:
         for number, line in enumerate(fact["lines"]):
-            said = "".join(part if isinstance(part, str) else quoted(part["name"]) for part in line)
-            out.print(f"  {'' if number else fact['label']:{width}}  {said}")
+            words = "".join(part if isinstance(part, str) else quoted(part["name"]) for part in line)
+            out.print(f"  {'' if number else fact['label']:{width}}  {words}")
