@@ -21,7 +21,7 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import Console, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -96,13 +96,10 @@ def approve(
         _require_declinable(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
     notes = approval_notes(shown, held)
 
-    def say(console: Console) -> None:
-        say_intent(console, shown)
-        for note in notes:
-            console.print(f"  Note: {note}")
-
     if not at.as_json:
-        show(shown, at.as_json, say)
+        say_intent(Console(), shown)
+        for note in notes:
+            Console().print(f"  Note: {note}")
     if not yes and not at.can_ask:
         raise ConfigError(
             "nothing was signed, because nobody can be asked here: read the intent (comity intent show ID), then "
@@ -124,15 +121,15 @@ def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecor
     from comity.node.signing.counterparts import credentials_for_run
 
     credentials = credentials_for_run(hand, named)
-    matching = next(
-        (record for record in credentials if record.header.coalition == intent.header.coalition), None
-    )
-    if matching is None and hand.home.has_several:
+    for record in credentials:
+        if record.header.coalition == intent.header.coalition:
+            return record
+    if hand.home.has_several:
         name = hand.within(intent.header.coalition).coalition().name
         raise ConfigError(
             f"the intent is of the coalition {name}, and the holder of {named} has no credential there"
         )
-    return matching or credentials[0]
+    return credentials[0]
 
 
 def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
@@ -156,17 +153,13 @@ def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_j
     what, record = "declined" if declined else "approval", done["record"]
     problem_of = _decline_problem if declined else _approval_problem
     problem = problem_of(hand, done["intent"], record) if out is None else ""
-    value = done | {what: record, "problem": problem}
-
-    def say(console: Console) -> None:
-        recipients = f", told {', '.join(done['told'])}" if done.get("told") else ""
-        written = f", written to {out}" if out is not None else ""
-        begins = "Signed" if problem else "Declined:" if declined else "Approved:"
-        console.print(f"{begins} {record}{recipients}{written}")
-        if problem:
-            console.print(f"It changes nothing: {problem}.")
-
-    show(value, as_json, say)
+    recipients = f", told {', '.join(done['told'])}" if done.get("told") else ""
+    written = f", written to {out}" if out is not None else ""
+    begins = "Signed" if problem else "Declined:" if declined else "Approved:"
+    lines = [f"{begins} {record}{recipients}{written}"]
+    if problem:
+        lines.append(f"It changes nothing: {problem}.")
+    show_lines(done | {what: record, "problem": problem}, as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -196,8 +189,7 @@ def _approval_problem(hand: Hand, intent_id: str, approval: str) -> str:
         return f"the request was replaced, and intent {newer} counts now"
     if shown["standing"] == "withdrawn":
         return "the request was withdrawn"
-    row = next((entry for entry in shown["approvals"] if entry["approval"] == approval), None)
-    return str(row["why"]) if row is not None else ""
+    return next((row["why"] for row in shown["approvals"] if row["approval"] == approval), "")
 
 
 def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
@@ -234,23 +226,11 @@ def _withdraw_answers(
         raise ConfigError(
             f"there are {len(answers)} records to withdraw, and --out writes only one: leave it out"
         )
-    revocations = [
-        hand.deliver(withdrawal(holder, *ids), out, publish=out is None) | {what: named}
-        for what, named, ids in answers
-    ]
-
-    def say(console: Console) -> None:
-        for revocation in revocations:
-            where = (
-                f"written to {out}"
-                if out is not None
-                else f"told {', '.join(revocation['told']) or 'nobody else'}"
-            )
-            what = (
-                f"the approval {revocation['approval']}"
-                if "approval" in revocation
-                else f"the declined approval {revocation['declined']}"
-            )
-            console.print(f"Withdrew {what} by {revocation['record']}, {where}")
-
-    show({"intent": intent_id, "withdrawn": revocations}, as_json, say)
+    revocations, lines = list[Any](), list[str]()
+    for what, named, ids in answers:
+        done = hand.deliver(withdrawal(holder, *ids), out, publish=out is None)
+        revocations.append(done | {what: named})
+        where = f"written to {out}" if out else f"told {', '.join(done['told']) or 'nobody else'}"
+        answer = "approval" if what == "approval" else "declined approval"
+        lines.append(f"Withdrew the {answer} {named} by {done['record']}, {where}")
+    show_lines({"intent": intent_id, "withdrawn": revocations}, as_json, *lines)

@@ -197,12 +197,9 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
         where = f", in the coalition {piece.coalition}" if piece.coalition else ""
         out.print(f"{look['asset']}: code {look['digest'] or 'unknown'}{where}")
         if (files := look["files"]) is not None:
-            more = (
-                f", and {len(files) - FILES_SHOWN_MAX} more (--json)" if len(files) > FILES_SHOWN_MAX else ""
-            )
-            out.print(
-                f"  {counted(len(files), 'file')}: {', '.join(map(named, files[:FILES_SHOWN_MAX]))}{more}"
-            )
+            hidden, names = len(files) - FILES_SHOWN_MAX, ", ".join(map(named, files[:FILES_SHOWN_MAX]))
+            more = f", and {hidden} more (--json)" if hidden > 0 else ""
+            out.print(f"  {counted(len(files), 'file')}: {names}{more}")
         if "said" not in look:
             out.print("  authors and reviews: unknown without a node")
             continue
@@ -211,11 +208,8 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
             f"  authors: {', '.join(look['authors']) or 'nobody has signed'}{agent}", f"  {look['said']}"
         )
         for statement in look["statements"]:
-            state = (
-                f"does not count: {statement['why']}"
-                if statement["why"]
-                else f"until {when(statement['not_after'])}"
-            )
+            why = statement["why"]
+            state = f"does not count: {why}" if why else f"until {when(statement['not_after'])}"
             out.print(f"  {short(statement['record'])}: {statement_said(statement)}, {state}")
         if look["note"]:
             out.print(f"  Note: {look['note']}")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from comity.node.client.answers import CastVote, DecisionDetails, Term
     from comity.node.client.forms import TermForm
     from comity.node.client.reason_answers import WrittenVersion
-    from comity.node.messages.catalogue import CausePage, Family
+    from comity.node.messages.catalogue import Family
 
 
 def say_decision(out: Console, decision: DecisionDetails) -> None:
@@ -84,10 +84,8 @@ def say_decided(
 def _obligations(decided: DecisionDetails) -> list[Term]:
     unique: dict[str, Term] = {}
     for output in decided["outputs"]:
-        for obligation in output["obligations"]:
-            unique.setdefault(
-                repr((obligation["code"], sorted(obligation["parameters"].items()))), obligation
-            )
+        for term in output["obligations"]:
+            unique.setdefault(repr((term["code"], sorted(term["parameters"].items()))), term)
     return list(unique.values())
 
 
@@ -130,10 +128,11 @@ def say_term(
     out.print(_term_line(begins, term, whose))
     # The author of a policy may give a rule any reason, even one of Comity's own codes.
     page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
-    if page is not None and _is_too_late(page, asked):
-        return
     if page is None:
         out.print("      a rule of the policy; its text: comity coalition show --full")
+        return
+    if not asked.get("open", True) and (page.family == "need" or page.effect == "explains"):
+        # The intent is decided or over, so a fix such as an approval would come too late.
         return
     out.print(f"      {page.meaning}")
     if not is_advised:
@@ -148,8 +147,3 @@ def say_term(
         return
     for line in completed(deeds, form.parameters, asked):
         out.print(f"        {line}")
-
-
-def _is_too_late(page: CausePage, asked: Any) -> bool:
-    """Return whether it is too late for a fix such as an approval, because the intent is decided or over."""
-    return not asked.get("open", True) and (page.family == "need" or page.effect == "explains")

@@ -55,11 +55,8 @@ def _say_working(out: Console, working: Any) -> None:
         problem = working["problem"]
         out.print(f"This node cannot judge again how {names} voted: {problem['message'] or problem['code']}.")
         for gone in working["missing"]:
-            why = (
-                "was erased here"
-                if gone["why"] == "erased"
-                else "is not held here, nor by a reachable member"
-            )
+            is_erased = gone["why"] == "erased"
+            why = "was erased here" if is_erased else "is not held here, nor by a reachable member"
             out.print(f"  The record {short(gone['record'])} {why}.")
         return
     out.print(
@@ -122,9 +119,8 @@ def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
             f" {counted(attestation['code_files'], 'file')} of code ({short(attestation['code'])})."
         )
     if evidence["attestations"]:
-        recognition = _RECOGNISED.get(
-            evidence["executables"], f"The result for the code is {evidence['executables']}"
-        )
+        code = evidence["executables"]
+        recognition = _RECOGNISED.get(code, f"The result for the code is {code}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
         say_lines(out, evidence.get("lines", ()))
@@ -136,12 +132,9 @@ def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
 def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
     """Print the checks of evidence. An arrow marks the one that decides the tier."""
     for line in lines:
-        limit = (
-            f" (tier {line['tier']}{' at most' if line['tier'] else ''})" if line["tier"] < TIER_MAX else ""
-        )
-        out.print(
-            f"  {'->' if line['deciding'] else '  '} {line['check'].replace('_', ' ')}: {line['text']}{limit}"
-        )
+        tier, arrow = line["tier"], "->" if line["deciding"] else "  "
+        limit = f" (tier {tier}{' at most' if tier else ''})" if tier < TIER_MAX else ""
+        out.print(f"  {arrow} {line['check'].replace('_', ' ')}: {line['text']}{limit}")
 
 
 def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:

@@ -167,9 +167,7 @@ def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld
         return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
     permitted = frozenset(output["columns"])
     withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
-    return f"columns {', '.join(output['columns']) or 'none'}" + (
-        f"; {beyond}: {withheld}" if withheld else ""
-    )
+    return f"columns {', '.join(output['columns'])}" + (f"; {beyond}: {withheld}" if withheld else "")
 
 
 def declared_for(asked: Any, output: PermittedPart) -> list[str]:
@@ -240,12 +238,8 @@ def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
 
     if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
         return
-    sql = intent.get("statement")
-    if (
-        sql is None
-        or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex()
-        != intent["body"]["code"]["digest"]
-    ):
+    sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
+    if sql is None or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
         out.print("  the code is SQL that the requester's node does not give")
     else:
         out.print(
@@ -291,11 +285,7 @@ def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
             f"    from {source} ({short(crossing['origin'])}), by the member's own word:"
             f" owners {', '.join(state['owners'])}; classes {classes}"
         )
-    if (
-        not group["inputs"]
-        and not group.get("crossings")
-        and not any(item.get("inputs") for item in group["items"])
-    ):
+    if not (group["inputs"] or group.get("crossings") or any(item.get("inputs") for item in group["items"])):
         out.print("    from no governed input")
 
 
@@ -318,13 +308,10 @@ def because(judged: VoteOnClass, cause: VoteCause) -> str:
     column is left, the rules that take columns away are the reason.
     """
     is_empty = any(other["code"] == "extent_empty" for other in judged["causes"])
-    if (
-        judged["mode"] in ("refuse", "defer")
-        and cause.get("mode") == "restrict"
-        and not (is_empty and "columns" in cause["parameters"])
-    ):
-        return "moreover restricted:"
-    return "because"
+    if is_empty and "columns" in cause["parameters"]:
+        return "because"
+    is_blocked = judged["mode"] in ("refuse", "defer")
+    return "moreover restricted:" if is_blocked and cause.get("mode") == "restrict" else "because"
 
 
 def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
@@ -365,13 +352,11 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
         whose = "" if intent["member"] == member else f"  of {intent['member']}, for your people's {wanted}"
         waits = f"{standing_in_list(intent)} since {when(intent['at'])}"
         out.print(f"{versions_of(intent['assets'])}: {waits}{whose}")
-        # A step that could not be asked for yet has no intent. People find it by its run.
-        what = (
-            f"intent {intent['intent']}"
-            if intent["intent"]
-            else f"run {named(intent['run'])}, step {named(intent['step'])}"
-        )
-        out.print(f"  {what}")
+        if intent["intent"]:
+            out.print(f"  intent {intent['intent']}")
+        else:
+            # A step that could not be asked for yet has no intent. People find it by its run.
+            out.print(f"  run {named(intent['run'])}, step {named(intent['step'])}")
         _say_distinctions(out, intent)
         for cause in intent["causes"] if intent["intent"] else ():
             out.print(f"  {because_open(cause)} {term(cause)}")

@@ -23,6 +23,7 @@ from comity.node.cli.decisions.intent_words import (
 from comity.node.cli.decisions.why_answer import first_line
 from comity.node.cli.decisions.why_verdicts import (
     State,
+    causes_of,
     causes_of_classes,
     failures_of,
     intents_meant,
@@ -136,12 +137,8 @@ def why(
     else:
         reasons = _ask(at, what, column)
         codes = {code: list(map(plain_page, listed)) for code, listed in _cause_pages(reasons)}
-        answer = first_line([reasons])
-        show(
-            reasons | {"answer": answer, "codes": codes},
-            at.as_json,
-            lambda out: _say_why(out, reasons, full=full),
-        )
+        value = reasons | {"answer": first_line([reasons]), "codes": codes}
+        show(value, at.as_json, lambda out: _say_why(out, reasons, full=full))
 
 
 def _about_subject(at: CommonOptions, subject: str, what: str) -> None:
@@ -248,7 +245,9 @@ def _say_why(
             _say_column(out, reasons, meant[-1])
         _say_asset(out, reasons, full=full)
     elif full and reasons["what"] == "run":
-        out.print(f"Run {named(reasons['name'])}: {_intent_count(reasons)} known here.")
+        count = len(requests) + reasons["intents_more"]
+        intents = "one intent is" if count == 1 else f"{count or 'no'} intents are"
+        out.print(f"Run {named(reasons['name'])}: {intents} known here.")
     elif full and reasons["what"] != "intent":
         out.print(
             f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']}: the intent behind it."
@@ -284,19 +283,12 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
 def _refusal_heading(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
     if is_of_copy(refusal):
-        return (
-            "The node holds back a version that was written"
-            if "has_copy" in refusal
-            else "A copy for partners was withheld"
-        )
+        if "has_copy" in refusal:
+            return "The node holds back a version that was written"
+        return "A copy for partners was withheld"
     if not refusal["step"]:
         return "Refused before its first step"
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
-
-
-def _intent_count(reasons: Reasons) -> str:
-    count = len(reasons["intents"]) + reasons["intents_more"]
-    return "one intent is" if count == 1 else f"{count or 'no'} intents are"
 
 
 def _say_unasked(out: Console, step: WaitingSummary) -> None:
@@ -325,12 +317,7 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
     for cause in reasons.get("barred", ()) if reasons["wrong"] is None else ():
         out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
-    # "It" would be the newer request, of which the first line speaks.
-    is_subject = not reasons.get("realm") or verdict_on_asset(reasons).state in (
-        State.INVALIDATED,
-        State.TAINTED,
-    )
-    _say_wrong(out, reasons["wrong"], reasons["actuation"] if is_subject else "")
+    _say_wrong(out, reasons)
     if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
     if not reasons["governed"] and reasons["intents"]:
@@ -374,14 +361,12 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
     is_explained = bool(request["column_classes"] or obligations)
     if not is_explained and (reasons["column_stored"] or column in declared):
         out.print("  The records give it no class, such as personal.")
-    causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
+    causes = causes_of(request)
+    in_causes = {name for cause in causes for name in listed_in(cause, "columns")}
     if request["classes_withheld"] and not causes_of_classes(causes, request["classes_withheld"]):
         # This cause names no class.
         _say_likely_causes(out, [cause for cause in causes if cause["code"] == "no_authority"])
-    elif column in declared and declared[column] not in {
-        *output["columns"],
-        *(name for cause in causes for name in listed_in(cause, "columns")),
-    }:
+    elif column in declared and declared[column] not in {*output["columns"], *in_causes}:
         # A cause names only as many columns as fit.
         _say_likely_causes(out, [cause for cause in causes if cause["parameters"].get("columns_more")])
 
@@ -408,21 +393,22 @@ def _why_governed(reasons: Reasons) -> str:
     return "No policy names it. It is judged because the step has an input that a policy covers."
 
 
-def _say_wrong(out: Console, wrong: WrongVersionDetails | None, stands: str) -> None:
+def _say_wrong(out: Console, reasons: Reasons) -> None:
     """Print the state of a version that was found wrong, the reasons, and what to do."""
-    if wrong is None:
+    if (wrong := reasons["wrong"]) is None:
         return
-    which = "It" if wrong["actuation"] == stands else f"Generation {wrong['generation']}, written last,"
+    which = f"Generation {wrong['generation']}, written last,"
+    # In any other state, "It" would be the newer request, of which the first line speaks.
+    if not reasons.get("realm") or verdict_on_asset(reasons).state in (State.INVALIDATED, State.TAINTED):
+        which = "It" if wrong["actuation"] == reasons["actuation"] else which
     out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
-    _say_why_wrong(out, wrong, "    ")
+    _say_why_wrong(out, wrong)
 
 
-def _say_why_wrong(out: Console, wrong: WrongVersionDetails, indent: str) -> None:
+def _say_why_wrong(out: Console, wrong: WrongVersionDetails) -> None:
     for cause in wrong["causes"]:
-        out.print(f"{indent}because {cause['message']} [{cause['code']}]")
-    out.print(f"{indent}{wrong['deed']}")
-    for line in wrong["commands"]:
-        out.print(f"{indent}  {line}")
+        out.print(f"    because {cause['message']} [{cause['code']}]")
+    out.print(f"    {wrong['deed']}", *(f"      {line}" for line in wrong["commands"]))
 
 
 def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
@@ -593,10 +579,9 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
     for row in request["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
-        newest = ", the newest" if row["record"] == reasons["actuation"] else ""
-        is_shown = reasons["wrong"] == row["wrong"] and (
-            row["record"] == reasons["actuation"] or not row["marks"]
-        )
+        is_newest = row["record"] == reasons["actuation"]
+        newest = ", the newest" if is_newest else ""
+        is_shown = reasons["wrong"] == row["wrong"] and (is_newest or not row["marks"])
         if not full and not row["discarded"] and (is_shown or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
@@ -609,11 +594,11 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
             for cause in row["discarded"]:
                 say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, request["intent"])
             # The marks of the version that the answer begins with are printed there.
-            for mark in row["marks"] if row["record"] != reasons["actuation"] else ():
+            for mark in () if is_newest else row["marks"]:
                 out.print(f"    tainted: {mark['message']}")
             if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
-                _say_why_wrong(out, row["wrong"], "    ")
+                _say_why_wrong(out, row["wrong"])
 
 
 def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, has_failed: bool) -> None:
@@ -630,12 +615,8 @@ def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, ha
         return
     if request["intent"]["standing"] in STANDINGS_OPEN:
         return
-    over = reasons["now"] >= decided["expires"]
-    out.print(
-        "  no start under this permit is known here"
-        + (
-            "; it has ended, and the step asks again when it runs"
-            if over
-            else f"; it holds until {when(decided['expires'])}"
-        )
-    )
+    if reasons["now"] >= decided["expires"]:
+        validity = "it has ended, and the step asks again when it runs"
+    else:
+        validity = f"it holds until {when(decided['expires'])}"
+    out.print(f"  no start under this permit is known here; {validity}")

@@ -58,6 +58,7 @@ _UNWRITTEN: Final = {
     State.LAPSED: "but the permit has expired and no write is recorded",
     State.PERMITTED: "but no write is recorded yet",
 }
+_WRITTEN: Final = (State.WRITTEN, State.TAINTED, State.INVALIDATED)
 _UNSEEN: Final = "Comity has not seen the columns of this version."
 _CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
 _IF_RENAMED: Final = (
@@ -100,13 +101,11 @@ def _run_line(answers: Sequence[Reasons]) -> str:
             return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
     if not verdicts:
         return f"{run} has no intent that this node knows."
-    verdicts = [
-        verdict for verdict in verdicts if verdict.state not in (State.SERVED, State.OFFERED)
-    ] or verdicts
+    verdicts = [part for part in verdicts if part.state not in (State.SERVED, State.OFFERED)] or verdicts
     worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
     if len(verdicts) == 1 or any(answer["intents_more"] for answer in answers):
         return f"{run}: {_asset_line(worst)}" if run else _asset_line(worst)
-    written = sum(part.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED) for part in verdicts)
+    written = sum(part.state in _WRITTEN for part in verdicts)
     count = f"{run or 'The step'} has a recorded write for {written} of {len(verdicts)} requested assets."
     return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
 
@@ -152,18 +151,16 @@ def _limits(effects: Iterable[Effect]) -> str:
 
 def _strictest(effects: Iterable[Effect]) -> list[Effect]:
     """Keep the strictest effect on each column, and each effect on rows once."""
-    order = list(_FATES)
+    ranks = {fate: rank for rank, fate in enumerate(_FATES)}
     strictest: dict[str, Effect] = {}
-    for effect in sorted(
-        effects, key=lambda effect: order.index(effect.fate) if effect.fate in order else len(order)
-    ):
+    for effect in sorted(effects, key=lambda effect: ranks.get(effect.fate, len(ranks))):
         strictest.setdefault(effect.column.casefold() or effect.fate, effect)
     return list(strictest.values())
 
 
 def _column_line(verdict: Verdict, column: str) -> str:
     name, asset, key = named(column), verdict.label, column.casefold()
-    is_written = verdict.state in (State.WRITTEN, State.TAINTED, State.INVALIDATED)
+    is_written = verdict.state in _WRITTEN
     if not is_written and verdict.state not in _UNWRITTEN:
         return f"No record says what became of the column {name}. {_asset_line(verdict)}"
     about = [effect for effect in verdict.effects if effect.column.casefold() == key]
@@ -171,24 +168,21 @@ def _column_line(verdict: Verdict, column: str) -> str:
     reasons = [reason for effect in about if effect.fate == fate for reason in effect.reasons]
     is_declared = not verdict.declared or key in {other.casefold() for other in verdict.declared}
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
+    permit = f"The permit for {asset}"
     if not verdict.columns:
         if fate:
-            answer = _because(f"The permit for {asset} {_FATES[fate]} the column {name}", reasons)
+            answer = _because(f"{permit} {_FATES[fate]} the column {name}", reasons)
         elif not is_declared:
-            answer = (
-                f"The permit for {asset} has no column {name}: neither the definition nor a policy names it."
-            )
+            answer = f"{permit} has no column {name}: neither the definition nor a policy names it."
         elif verdict.declared:
-            answer = f"The permit for {asset} allows the column {name}."
+            answer = f"{permit} allows the column {name}."
         else:
             answer = (
                 f"The records of {asset} do not know a column {name}, and the permit has no rule against it."
             )
         answer += f" {_UNSEEN}" if is_written else " No write is recorded."
     elif fate and verdict.is_checked:
-        answer = (
-            f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
-        )
+        answer = f"{permit} does not allow the column {name}, and Comity saw the table without it"
         answer = _because(answer, reasons)
     elif fate:
         # No record says whether the step returned a column that its permit drops.

@@ -136,7 +136,7 @@ def verdicts_of(explanation: Reasons) -> Iterator[Verdict]:
             newest[asset, verdict.step] = before if is_done else verdict
     yield from newest.values()
     for step in explanation["unasked"]:
-        reasons = tuple(map(_reason, step["causes"]))
+        reasons = _reasons(step["causes"])
         for asset in (row["asset"] for row in step["assets"]):
             yield Verdict(asset, asset, State.UNASKED, step["at"], step["run"], step["step"], reasons)
 
@@ -164,8 +164,7 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
     if failures and (failures[0]["run"] != verdict.run or verdict.state > State.WITHDRAWN):
         last = failures[0]
         verdict = Verdict(asset, label, State.STOPPED, last["at"], last["run"], reasons=(_message(last),))
-    notes = list(verdict.notes)
-    notes += _notes_on_version(reasons, verdict.state)
+    notes = [*verdict.notes, *_notes_on_version(reasons, verdict.state)]
     if is_outdated(reasons):
         notes.append(OUTDATED)
     if reasons.get("unvouched"):
@@ -280,13 +279,11 @@ def is_served(row: WorkRecord) -> bool:
 
 def failures_of(request: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
     """Return why the newest work for an intent failed, if that is known."""
-    if request["work"] and request["work"][-1]["discarded"] and not is_served(request["work"][-1]):
-        return [
-            f"its result was discarded, because of {term(cause)}"
-            for cause in request["work"][-1]["discarded"]
-        ]
-    runs = {request["intent"]["run"], *(row["run"] for row in request["work"])}
-    last = max((row["at"] for row in request["work"]), default=request["intent"]["at"])
+    work = request["work"]
+    if work and work[-1]["discarded"] and not is_served(work[-1]):
+        return [f"its result was discarded, because of {term(cause)}" for cause in work[-1]["discarded"]]
+    runs = {request["intent"]["run"], *(row["run"] for row in work)}
+    last = max((row["at"] for row in work), default=request["intent"]["at"])
     # The step of a graph has the graph's name before its own.
     step = f"{request['intent']['step']}."
     return [
@@ -307,14 +304,8 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
     """Return the state of one asset of an intent that is narrowed to this asset."""
     asked, decided = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
-    verdict = Verdict(
-        asset,
-        _label(explanation, asked, asset, version),
-        State.REFUSED,
-        asked["at"],
-        asked["run"],
-        asked["step"],
-    )
+    label = _label(explanation, asked, asset, version)
+    verdict = Verdict(asset, label, State.REFUSED, asked["at"], asked["run"], asked["step"])
     wanted = (
         number for row in asked["assets"] if row["asset"] == asset for number in row.get("generations", ())
     )
@@ -329,23 +320,18 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
     if decided is None or not decided["outputs"]:
         groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
-        decisive = [
-            cause for group in groups for cause in group["causes"] if because(group, cause) == "because"
-        ]
+        decisive = [row for group in groups for row in group["causes"] if because(group, row) == "because"]
+        ranked = _reasons(sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"]))
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
-        reasons = [
-            _reason(cause)
-            for cause in sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"])
-        ]
         reviews = (need for group in groups for need in group["needs"] if need["code"] == "code_review")
-        reasons = [*dict.fromkeys(f"it needs {_reason(need)}" for need in reviews if is_waiting), *reasons]
+        reasons = [*dict.fromkeys(f"it needs {_reason(need)}" for need in reviews if is_waiting), *ranked]
         return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
     partition = version["partition"] if version else explanation["partition"]
     output = next((row for row in decided["outputs"] if row["partition"] == partition), decided["outputs"][0])
     effects = tuple(_effects(request, output, version, explanation["column"]))
     if not effects and decided["outcome"] == "restrict":
-        effects = (Effect("with restrictions", "", _reasons(_causes(request))),)
+        effects = (Effect("with restrictions", "", _reasons(causes_of(request))),)
     verdict = replace(
         verdict,
         effects=effects,
@@ -360,13 +346,12 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         return replace(verdict, state=State.SERVED)
     if failures := failures_of(request, explanation["refused"]):
         return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
-    if is_offered(asked, asset) and not cannot_begin(asked):
+    if cannot_begin(asked):
+        return replace(verdict, state=State.BARRED)
+    if is_offered(asked, asset):
         return replace(verdict, state=State.OFFERED)
-    if cannot_begin(asked) or request["work"]:
-        return replace(verdict, state=State.BARRED if cannot_begin(asked) else State.BEGUN)
-    return replace(
-        verdict, state=State.LAPSED if explanation["now"] >= decided["expires"] else State.PERMITTED
-    )
+    unused = State.LAPSED if explanation["now"] >= decided["expires"] else State.PERMITTED
+    return replace(verdict, state=State.BEGUN if request["work"] else unused)
 
 
 def _written_verdict(verdict: Verdict, version: WrittenVersion) -> Verdict:
@@ -378,9 +363,7 @@ def _written_verdict(verdict: Verdict, version: WrittenVersion) -> Verdict:
             verdict, state=State.TAINTED, notes=("It is tainted, because an input was invalidated.",)
         )
     notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
-    return replace(
-        verdict, state=State.INVALIDATED, reasons=tuple(map(_reason, wrong["causes"])), notes=notes
-    )
+    return replace(verdict, state=State.INVALIDATED, reasons=_reasons(wrong["causes"]), notes=notes)
 
 
 def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
@@ -396,7 +379,7 @@ def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenV
     return f"{label} ({', '.join(beside)})" if beside else label
 
 
-def _causes(request: ReasonIntent) -> list[VoteCause]:
+def causes_of(request: ReasonIntent) -> list[VoteCause]:
     votes = request["decision"]["votes"] if request["decision"] else []
     return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
 
@@ -405,7 +388,7 @@ def _effects(
     request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[Effect]:
     """Yield what a permit does to an output. `column` is the column that was asked about."""
-    causes = _causes(request)
+    causes = causes_of(request)
     declared, kept = declared_for(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in kept]
     dropped = version.get("columns_not_allowed", version["columns_withheld"]) if version else dropped
@@ -425,7 +408,7 @@ def _effects(
     has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:
         if obligation["code"] in _ROW_FILTERS:
-            yield Effect("with a row filter", "", _reasons(_obliging(request, causes, obligation, "")))
+            yield Effect("with a row filter", "", _obligation_reasons(request, causes, obligation))
         if obligation["code"] not in _REPLACED:
             continue
         names = columns_of(obligation["parameters"], stored or [column] * bool(column))
@@ -435,33 +418,30 @@ def _effects(
                 if stored
                 else f"with the class {wanted} {_REPLACED[obligation['code']]}"
             )
-            yield Effect(how, "", _reasons(_obliging(request, causes, obligation, "")))
+            yield Effect(how, "", _obligation_reasons(request, causes, obligation))
         for name in names:
-            reasons = _reasons(_obliging(request, causes, obligation, name))
+            reasons = _obligation_reasons(request, causes, obligation, name)
             if not has or name.casefold() in has:
                 yield Effect(_REPLACED[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
                 yield Effect(f"without a column {named(name)} to mask", "", reasons)
 
 
-def _obliging(
-    request: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str
-) -> list[VoteCause]:
-    """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
+def _obligation_reasons(
+    request: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str = ""
+) -> tuple[str, ...]:
+    """Return the reasons of the rules that ask for an obligation. A rule names the column, or else a class."""
     asking = [rule for rule in request["rule_obligations"] if rule["code"] == obligation["code"]]
     if wanted := obligation["parameters"].get("class"):
         asking = [rule for rule in asking if rule["parameters"].get("class") == wanted]
-    names = {
-        column,
-        *(copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column),
-    }
-    naming = [rule for rule in asking if names.intersection(columns_of(rule["parameters"]))]
+    sources = [copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column]
+    naming = [rule for rule in asking if {column, *sources}.intersection(columns_of(rule["parameters"]))]
     by_class = [rule for rule in asking if "class" in rule["parameters"]]
     if len(by_class) > 1 and request["column_classes"]:
         classes = {origin["data_class"] for origin in request["column_classes"]}
         by_class = [rule for rule in by_class if rule["parameters"]["class"] in classes]
     rules = {rule["rule"] for rule in ((naming or by_class) if column else asking)}
-    return [cause for cause in causes if cause["rule"] in rules]
+    return _reasons(cause for cause in causes if cause["rule"] in rules)
 
 
 def causes_of_classes(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
@@ -473,7 +453,7 @@ def listed_in(cause: VoteCause, parameter: str) -> list[str]:
     return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
 
 
-def _reasons(causes: Iterable[VoteCause]) -> tuple[str, ...]:
+def _reasons(causes: Iterable[Term]) -> tuple[str, ...]:
     return tuple(map(_reason, causes))
 
 

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from comity.node.audit.past_governance import PastGovernance
     from comity.node.audit.row_filter import Question
     from comity.node.audit.row_writing import Writer
-    from comity.node.audit.sources import Sources
-    from comity.node.client.audit_forms import Checkpointed
     from comity.node.store.history import History
 
 app = new_app()
@@ -137,42 +135,27 @@ def audit(
 def _report(
     at: CommonOptions, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
 ) -> tuple[Writer, Verdict]:
+    from comity.node.audit.coverage import Coverage
+    from comity.node.audit.folder import new_folder
+    from comity.node.audit.log_writing import LogWriter
+    from comity.node.audit.row_writing import Writer
     from comity.node.audit.sources import cosigned_until, sources
+    from comity.node.audit.statement import FORM, Audit
 
     hand = at.hand()
     with work("asking the witnesses", as_json=at.as_json):
         asked = cosigned_until(hand, question.before)
     with sources(hand, names=question.names) as source:
-        written = _write(out, source, question, asked, earlier, with_bundles=with_bundles, as_json=at.as_json)
+        with new_folder(out) as folder, work("reading the store", as_json=at.as_json) as shown:
+            report = Audit(v=FORM, claim="audit", **source.heading(), question=question, coverage=Coverage())
+            log = LogWriter(source, report, earlier, shown.told)
+            source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
+            log.write(folder, asked, with_headers=with_bundles)
+            writer = Writer(folder, report, source.store, source.past, source.bundler)
+            writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
+            verdict = writer.conclude(shown.told)
+            source.sign(folder, report)
         warn(_unknown_names(question, source.past, source.store), strict=False)
-    return written
-
-
-def _write(
-    out: Path,
-    source: Sources,
-    question: Question,
-    asked: Checkpointed,
-    earlier: EarlierReport | None,
-    *,
-    with_bundles: bool,
-    as_json: bool,
-) -> tuple[Writer, Verdict]:
-    from comity.node.audit.coverage import Coverage
-    from comity.node.audit.folder import new_folder
-    from comity.node.audit.log_writing import LogWriter
-    from comity.node.audit.row_writing import Writer
-    from comity.node.audit.statement import FORM, Audit
-
-    with new_folder(out) as folder, work("reading the store", as_json=as_json) as shown:
-        report = Audit(v=FORM, claim="audit", **source.heading(), question=question, coverage=Coverage())
-        log = LogWriter(source, report, earlier, shown.told)
-        source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
-        log.write(folder, asked, with_headers=with_bundles)
-        writer = Writer(folder, report, source.store, source.past, source.bundler)
-        writer.write(log.scan.matters(), shown.told, with_bundles=with_bundles)
-        verdict = writer.conclude(shown.told)
-        source.sign(folder, report)
     return writer, verdict
 
 
@@ -198,17 +181,8 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
         console.print(f"Anybody can check it without a node: comity verify {word(out)}")
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
-    show(
-        {
-            **value,
-            "totals": report.totals,
-            **coverage_value(verdict.coverage),
-            **verdict.value(),
-            "headline": headline.value(),
-        },
-        as_json,
-        say,
-    )
+    findings = {**coverage_value(verdict.coverage), **verdict.value(), "headline": headline.value()}
+    show({**value, "totals": report.totals, **findings}, as_json, say)
 
 
 def _require_known(question: Question) -> None:
@@ -235,21 +209,15 @@ def _unknown_names(question: Question, past: PastGovernance, store: History) -> 
     }
     holders = {row.body.subject.removeprefix("spiffe://") for row in store.governance("credential")}
     assets = set(store.newest_versions())
+    unmatched = [name for name in question.assets if not any(pattern_matches(name, a) for a in assets)]
+    members = {member.id for epoch in past.epochs.values() for member in epoch.members}
     known = (
         ("--person", [name for name in question.people if not is_named((name,), holders)], holders),
         ("--agent", [name for name in question.agents if not is_named((name,), holders)], holders),
-        (
-            "--asset",
-            [name for name in question.assets if not any(pattern_matches(name, a) for a in assets)],
-            assets,
-        ),
+        ("--asset", unmatched, assets),
         ("--class", question.classes, {*classes, *(name.partition("/")[0] for name in classes)}),
         ("--purpose", question.purposes, {term.name for policy in policies for term in policy.purposes}),
-        (
-            "--partner",
-            question.partners,
-            {member.id for epoch in past.epochs.values() for member in epoch.members},
-        ),
+        ("--partner", question.partners, members),
     )
     return [
         f"this node knows no {name} {text}; the nearest are: {', '.join(difflib.get_close_matches(text, names, 5, 0))}"

@@ -142,14 +142,10 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
         indent = "  " * min(depth, INDENTS_MAX)
         _say_version(out, version, indent)
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
-        if len(inputs) < len(version["inputs"]):
-            out.print(
-                f"{indent}  it was also made from {counted(len(version['inputs']) - len(inputs), 'version')}"
-                " further back"
-            )
-        inputs += [
-            i for crossing in version.get("crossings", ()) for i in crossing["actuations"] if i in near_ids
-        ]
+        if distant := len(version["inputs"]) - len(inputs):
+            out.print(f"{indent}  it was also made from {counted(distant, 'version')} further back")
+        for crossing in version.get("crossings", ()):
+            inputs += [input_id for input_id in crossing["actuations"] if input_id in near_ids]
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
         _say_far(out, far, len(near))
@@ -203,12 +199,8 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     )
     for sentence in dict.fromkeys(map(vouched_sentence, version.get("vouched", ()))):
         out.print(f"{indent}  {sentence}")
-    vouched = {
-        origin
-        for row in version.get("vouched", ())
-        if row["asset"] == version["asset"]
-        for origin in row["origins"]
-    }
+    vouchers = [row for row in version.get("vouched", ()) if row["asset"] == version["asset"]]
+    vouched = {origin for row in vouchers for origin in row["origins"]}
     for crossing in (
         c for c in version.get("crossings", ()) if not c["actuations"] and c["origin"] not in vouched
     ):
@@ -307,16 +299,12 @@ def export(
     }
 
     def say(console: Console) -> None:
-        console.print(
-            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
-        )
-        console.print(
-            f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}"
-        )
-        console.print("Anybody who has that roots file can do the same, without a node.")
         epoch = len(bundle.epochs) - 1
         console.print(
-            f"After a change of rules, this bundle needs the earlier roots: comity coalition roots --epoch {epoch}"
+            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes.",
+            f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}",
+            "Anybody who has that roots file can do the same, without a node.",
+            f"After a change of rules, this bundle needs the earlier roots: comity coalition roots --epoch {epoch}",
         )
 
     show(value, at.as_json, say)

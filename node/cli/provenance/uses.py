@@ -78,21 +78,8 @@ def uses(
 
 def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
     slot = slot_of(uses["asset"], uses["partition"])
-    table(
-        out,
-        ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"),
-        (
-            (
-                _who(use, own),
-                use["purpose"] or "-",
-                own_name(use["asset"], own),
-                _steps(use),
-                minute(use["last"]),
-            )
-            for use in uses["uses"]
-        ),
-        f"No use of {slot} is known here.",
-    )
+    rows = (_use_cells(use, own) for use in uses["uses"])
+    table(out, ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"), rows, f"No use of {slot} is known here.")
     if uses["uses_more"]:
         out.print(f"{uses['uses_more']} more are left out: choose a shorter time with --since and --before.")
     if any(use["without_result"] for use in uses["uses"]):
@@ -101,17 +88,12 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
         )
     _say_copies(out, uses, own)
     for look in uses.get("looks", ()):
-        who, seen = (
-            own_name(look["who"].removeprefix("spiffe://"), own),
-            slot_of(uses["asset"], look["partition"]),
-        )
+        who, seen = _person(look["who"], own), slot_of(uses["asset"], look["partition"])
         out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
     if uses.get("looks_more"):
         out.print(f"{uses['looks_more']} older looks are left out.")
     for recipient in uses.get("keys", ()):
-        who = own_name(
-            recipient["who"].removeprefix("spiffe://"), own
-        ) + f" (worker {recipient['worker']})" * bool(recipient["worker"])
+        who = _person(recipient["who"], own) + f" (worker {recipient['worker']})" * bool(recipient["worker"])
         out.print(
             f"{who} was given the keys of {counted(recipient['versions'], 'version')}"
             f" {_FOR[recipient['role']]}, the last at"
@@ -120,15 +102,15 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
     _say_unknown(out, uses["unknown"])
 
 
-def _who(use: AssetUse, own: str) -> str:
-    """The person, agent or automation, with its kind."""
-    who = own_name(use["who"].removeprefix("spiffe://"), own) or f"somebody of {use['member']}"
-    return f"{who} ({use['kind']})" if use["kind"] else who
+def _person(subject: str, own: str) -> str:
+    return own_name(subject.removeprefix("spiffe://"), own)
 
 
-def _steps(use: AssetUse) -> str:
-    without = use["without_result"]
-    return f"{use['steps']}, {without} without a result" if without else str(use["steps"])
+def _use_cells(use: AssetUse, own: str) -> tuple[str, ...]:
+    who = _person(use["who"], own) or f"somebody of {use['member']}"
+    kind, without = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
+    steps = f"{use['steps']}, {without} without a result" if without else str(use["steps"])
+    return who + kind, use["purpose"] or "-", own_name(use["asset"], own), steps, minute(use["last"])
 
 
 def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
@@ -139,7 +121,7 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
     for member, got in copies.items():
         last, versions = got[0], counted(len(got), "version")
         slot = slot_of(uses["asset"], last["partition"])
-        by = ", ".join(own_name(name.removeprefix("spiffe://"), own) for name in last.get("approved_by", ()))
+        by = ", ".join(_person(name, own) for name in last.get("approved_by", ()))
         out.print(
             f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
             f" {last['generation']}{f', approved by {by}' * bool(by)}."
@@ -190,6 +172,4 @@ def _say_made(out: Console, descendants: AssetsMade, own: str) -> None:
 
 def _say_unknown(out: Console, sentences: list[str]) -> None:
     if sentences:
-        out.print("Not known here:")
-    for sentence in sentences:
-        out.print(f"  {sentence}")
+        out.print("Not known here:", *(f"  {sentence}" for sentence in sentences))

@@ -87,7 +87,13 @@ def publish(
         partition = None
         checks += differences
         if differences and not failed:
-            _say_file_differs(name, differences[0], as_json=at.as_json)
+            checked = [asdict(differences[0])]
+            show_lines(
+                {"actuation": name, "outcome": "differs", "published": False, "checks": checked},
+                at.as_json,
+                f"{differences[0].message}. Nothing was published.",
+                "If this is the file of that version and it was changed, report that with --failed.",
+            )
             raise typer.Exit(NEGATIVE)
     form = VerificationForm(name, "failed" if failed else "passed", partition, checks)
     report = hand.operator().verify_version(form)
@@ -101,26 +107,12 @@ def publish(
             out.print(
                 "  it counts: nobody may use the version, and its writer's node rolls it back or quarantines it"
                 if report.counts
-                else (
-                    "  it does not count: only the writer, an owner or an observer of the policy may invalidate it"
-                )
+                else "  it does not count: only the writer, an owner or an observer of the policy may invalidate it"
             )
 
     show(asdict(report), at.as_json, say)
     if file is not None and failed:
         raise typer.Exit(NEGATIVE)
-
-
-def _say_file_differs(version: str, difference: TermForm, *, as_json: bool) -> None:
-    """Print that a file differs from a version. This is about the file, so nobody else learns of it."""
-    value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(difference)]}
-
-    show_lines(
-        value,
-        as_json,
-        f"{difference.message}. Nothing was published.",
-        "If this is the file of that version and it was changed, report that with --failed.",
-    )
 
 
 def _file_diff(
@@ -148,8 +140,8 @@ def _file_diff(
     if (version["digest"], version["size"]) == (digest, size):
         return lineage["target"], []
     message = (
-        f"{file} has {size} bytes with digest {digest[:16]}; generation {version['generation']} of {version['asset']} has"
-        f" {version['size']} with {version['digest'][:16]}"
+        f"{file} has {size} bytes with digest {digest[:16]}; generation {version['generation']} of"
+        f" {version['asset']} has {version['size']} with {version['digest'][:16]}"
     )
     return lineage["target"], [TermForm("content_changed", {"asset": version["asset"]}, message=message)]
 

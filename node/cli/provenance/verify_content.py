@@ -68,14 +68,11 @@ class Contents:
         names = {name.casefold(): name for name in (*in_policy, *withheld) if name.casefold() not in kept}
         classes = {name: permitted.classes_withholding(name) for name in sorted(names.values())}
         for term in terms:
-            columns = [
-                column_as_written(name) for name in classes if classes[name] & classes_withheld([term])
-            ]
+            of_term = classes_withheld([term])
+            columns = [column_as_written(name) for name in classes if classes[name] & of_term]
             yield obligation_form(term).in_words() + (f" (including {first_of(columns)})" if columns else "")
-        if others := [
-            column_as_written(name) for name in withheld if not permitted.classes_withholding(name)
-        ]:
-            yield f"leave out {first_of(others)}"
+        if others := [name for name in withheld if not permitted.classes_withholding(name)]:
+            yield f"leave out {first_of(list(map(column_as_written, others)))}"
         keys = permitted.keys_withheld()
         of_classes = (name for name in version.content.columns if keys_of(name) & keys)
         if exempt := [name for name in of_classes if not permitted.classes_withholding(name)]:

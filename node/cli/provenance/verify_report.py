@@ -75,9 +75,8 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         headline_of(checked.audit, checked.verdict, checked.unproved) if checked and checked.verdict else None
     )
     answers = headline.answers if headline and checked and checked.audit.is_derived else ()
-    unmet = [
-        part for part in demands.parts if part not in [answer.part for answer in answers if answer.is_yes]
-    ]
+    met = {answer.part for answer in answers if answer.is_yes}
+    unmet = [part for part in demands.parts if part not in met]
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
     value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
     value |= {

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import typer
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import INTERRUPTED, NEGATIVE
 from comity.node.cli.terminal.options import JsonOption, number, option
-from comity.node.cli.terminal.output import Console, print_json, show, table
+from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import json_line, word
 from comity.protocol.errors import ConfigError
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 app = new_app()
 
-INTERRUPTED: Final = 130
 LOOK_EVERY_S: Final = 0.2
 """Seconds between two checks whether a process has ended."""
 
@@ -113,8 +112,7 @@ def dev(
     from comity.node.dev.folder import dev_folder
 
     work = _project_work(dagster, once, materialize, partition, port, unbound)
-    folder = dev_folder(keep)
-    _Session(folder, work, as_json, began).run()
+    _Session(dev_folder(keep), work, as_json, began).run()
 
 
 def _project_work(
@@ -177,10 +175,7 @@ class _Session:
         try:
             setup = self._set_up(processes, resumed=resumed)
             ready = True
-            if self.as_json:
-                print_json(setup)
-            else:
-                _say_ready(Console(), setup, runs=self.runs)
+            show(setup, self.as_json, lambda out: _say_ready(out, setup, runs=self.runs))
             end = self._run_or_wait(processes)
         except KeyboardInterrupt:
             end = {"reason": "interrupted"}
@@ -189,13 +184,10 @@ class _Session:
             if processes.nodes:
                 self._say("Ending the nodes.")
             processes.end()
-            if not (self.folder.kept and (ready or resumed)):
+            kept = self.folder.kept and (ready or resumed)
+            if not kept:
                 self.folder.clear()
-        end |= {
-            "ended": True,
-            "folder": str(self.folder.path),
-            "kept": self.folder.kept and (ready or resumed),
-        }
+        end |= {"ended": True, "folder": str(self.folder.path), "kept": kept}
         show(end, self.as_json, lambda out: _say_end(out, end, runs=self.runs))
         if end["reason"] == "interrupted":
             if self.runs or not ready:
@@ -323,14 +315,11 @@ def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
 
 
 def _say_next(out: Console, setup: dict[str, Any]) -> None:
-    third = setup["members"][-1]
+    third, asset = setup["members"][-1], setup["first"]["asset"] if "first" in setup else "ASSET"
     lines = (
         ("comity node status", "the reachable members, and whether anything can be decided"),
         ("comity decision list", "past decisions; `comity decision show ID` tells who voted what, and why"),
-        (
-            f"comity lineage show {setup['first']['asset'] if 'first' in setup else 'ASSET'}",
-            "where an asset comes from",
-        ),
+        (f"comity lineage show {asset}", "where an asset comes from"),
         ("comity waiting", "what waits, and for what"),
         (
             f"kill {third['pid']}",
@@ -341,8 +330,7 @@ def _say_next(out: Console, setup: dict[str, Any]) -> None:
     out.print("Try, in another terminal:")
     out.print(f"  export COMITY_HOME={word(setup['members'][0]['home'])}")
     for typed, why in lines:
-        out.print(f"  {typed}")
-        out.print(f"      {why}")
+        out.print(f"  {typed}", f"      {why}")
     out.print(f"The rules are in {setup['folder']}/site. docs/dev.md says how to go on from here.")
     end = "leaves the folder" if setup["kept"] else "removes the folder"
     out.print(f"Ctrl-C ends the nodes and {end}.")
@@ -383,10 +371,8 @@ def _say_project(out: Console, project: Any) -> None:
     if project["outside"]:
         out.print(
             f"It reads assets that it does not materialize: {', '.join(project['outside'])}. Steps read them as"
-            " before, and no record vouches for them."
-        )
-        out.print(
-            "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then."
+            " before, and no record vouches for them.",
+            "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then.",
         )
     loose = [row for row in assets if row["unbound"]]
     for asset in loose:
@@ -429,9 +415,7 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
     for outcome in run["outcomes"]:
         if outcome["message"]:
             first, *more = outcome["message"].splitlines()
-            out.print(f"{', '.join(outcome['assets']) or outcome['step']}: {first}")
-            for line in more:
-                out.print(line)
+            out.print(f"{', '.join(outcome['assets']) or outcome['step']}: {first}", *more)
     if run["first_made_s"] is not None:
         out.print(
             f"The first governed materialization was recorded {run['first_made_s']} s after the command."

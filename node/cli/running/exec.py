@@ -103,12 +103,11 @@ def exec_process(
     process = _load_process()
     _warn_of_purpose(document.values)
     report = process(document, tell)
-    status = _exit_status(report)
     if at.as_json:
         print_json(report)
     else:
         _say_report(report)
-    if status:
+    if status := _exit_status(report):
         raise typer.Exit(status)
 
 
@@ -216,11 +215,10 @@ def _say_report(report: ExecReport) -> None:
             tell(f"  the checks of the evidence: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):
             tell(f"  to continue under the same intent: --run {report['run']}")
-        return
-    if report["status"]:
+    elif report["status"]:
         tell(f"nothing is committed: the command ended with {report['status']}{intent}")
-        return
-    _say_outputs(report, intent)
+    else:
+        _say_outputs(report, intent)
 
 
 def _say_outputs(report: ExecReport, intent: str) -> None:

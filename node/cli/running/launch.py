@@ -22,7 +22,7 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import Console, show, warn
+from comity.node.cli.terminal.output import show_lines, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -168,13 +168,8 @@ def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> 
     tags = {name: state.tags[name] for name in _SHOWN if name in state.tags}
     where = f"{url.rstrip('/')}/runs/{state.run}"
     value = {"run": state.run, "url": where, "status": state.status, "tags": tags, **more}
-
-    def say(console: Console) -> None:
-        console.print(f"Run {state.run} is {state.status}: {where}")
-        for name, text in tags.items():
-            console.print(f"  {name.removeprefix('comity/')}: {text}")
-
-    show(value, as_json, say)
+    lines = [f"  {name.removeprefix('comity/')}: {text}" for name, text in tags.items()]
+    show_lines(value, as_json, f"Run {state.run} is {state.status}: {where}", *lines)
 
 
 def _wait_for_end(webserver: Webserver, run: str, wait_s: int) -> RunState:

@@ -175,9 +175,9 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
         try:
             offered = pool_client.offer(client, form)
         except NodeError as exc:
-            raise (
-                _MisfitsError(exc.code, exc.message, hint=exc.hint) if exc.code == "offer_refused" else exc
-            ) from None
+            if exc.code == "offer_refused":
+                raise _MisfitsError(exc.code, exc.message, hint=exc.hint) from None
+            raise
     lines = _offer_lines(offered)
     if not form.asset:
         lines.append(
@@ -312,12 +312,8 @@ def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
             if isinstance(figures, str):
                 out.print(f"Its figures are not shown: {figures}")
             else:
-                table(
-                    out,
-                    figures.headings,
-                    ([cell.text for cell in row] for row in figures.rows),
-                    "It has no group.",
-                )
+                rows = ([cell.text for cell in row] for row in figures.rows)
+                table(out, figures.headings, rows, "It has no group.")
         if asked.withheld:
             out.print("", f"In version {short(asked.answer)}, these figures stay here, or leave as a range:")
             table(out, ("GROUP", "FIGURE", "BECAUSE"), asked.withheld, "")

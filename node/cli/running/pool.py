@@ -24,7 +24,7 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import Console, print_json, show, table, tell
+from comity.node.cli.terminal.output import Console, print_json, show, show_lines, table, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.client.problems import Refused, first_of
 from comity.node.messages.escaping import word
@@ -110,13 +110,8 @@ def pool(
         _explain(at, client, sql, chosen)
         return
     place = asking.table_for(asset, None)
-    _pool(
-        at,
-        client,
-        asking.PoolRequest(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place),
-        out,
-        proof,
-    )
+    request = asking.PoolRequest(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place)
+    _pool(at, client, request, out, proof)
 
 
 def _spare_cpu() -> None:
@@ -132,10 +127,9 @@ def _client(at: CommonOptions) -> NodeClient:
     from comity.node.home.home import find_home
 
     access = worker_access() if at.home is None else None
-    client = (
-        NodeClient.of_worker(access) if access else NodeClient.of_home(find_home(at.home, os.environ).path)
-    )
-    return client.within(at.coalition)
+    if access:
+        return NodeClient.of_worker(access).within(at.coalition)
+    return NodeClient.of_home(find_home(at.home, os.environ).path).within(at.coalition)
 
 
 def _pool(
@@ -152,12 +146,9 @@ def _pool(
     try:
         outcome = asking.pooled(client, request, say_answer)
     except StepDeferred as exc:
-        hint = (
-            "Ask the site's operator."
-            if "declined" in exc.details.values()
-            else "Run the command again later."
-        )
-        if "answered" in exc.details.values():
+        states = exc.details.values()
+        hint = "Ask the site's operator." if "declined" in states else "Run the command again later."
+        if "answered" in states:
             hint += " To do without these sites, add --partial, or choose the others with --sites."
         if at.as_json:
             code = next(iter(exc.codes), "not_permitted")
@@ -225,7 +216,7 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str])
     lines = ["Each site would run:", *(Verbatim(f"  {line}") for line in text.splitlines()), ""]
     lines += [f"{site} {words}." for site, words in sites.items()] or ["No site offers the table yet."]
     value = {"sql": text, "plan": msgspec.to_builtins(compiled.plan), "sites": sites}
-    show(value, at.as_json, lambda out: out.print(*lines, "Nothing was sent."))
+    show_lines(value, at.as_json, *lines, "Nothing was sent.")
 
 
 def _say_tables(out: Console, tables: list[OfferedTable]) -> None:

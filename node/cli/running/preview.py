@@ -14,7 +14,7 @@ from comity.node.cli.authority.credential import (
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import SigningOptions, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines, warn
+from comity.node.cli.terminal.output import Console, show_lines, warn
 from comity.node.cli.terminal.words import counted, short, when
 
 if TYPE_CHECKING:
@@ -62,17 +62,11 @@ def start(
     warn(warnings, strict=False)
     done, *_ = [here.deliver(credential, None) for here, (credential, _) in zip(hands, signed, strict=True)]
     value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
-    value["warnings"] = warnings
-
-    def say(out: Console) -> None:
-        out.print(
-            f"{realm} can work until {when(body.not_after)}, under credential {short(record.id.hex())}."
-        )
-        if others:
-            out.print(f"  It has a credential in each of {len(hands)} coalitions.")
-        out.print(f"  Runs with COMITY_PREVIEW={name} work in it.")
-
-    show(value, at.as_json, say)
+    lines = [f"{realm} can work until {when(body.not_after)}, under credential {short(record.id.hex())}."]
+    if others:
+        lines.append(f"  It has a credential in each of {len(hands)} coalitions.")
+    lines.append(f"  Runs with COMITY_PREVIEW={name} work in it.")
+    show_lines(value | {"warnings": warnings}, at.as_json, *lines)
 
 
 @command(app, "accept", "comity preview accept pr-12")
@@ -97,15 +91,11 @@ def accept(
     warnings = publisher_warnings(hand, author.member)
     warn(warnings, strict=False)
     value = {"code": trial.code, "assets": list(trial.assets), "warnings": warnings} | done
-
-    def say(out: Console) -> None:
-        out.print(
-            f"{realm} has passed with the code {short(trial.code)}: it materialized {', '.join(trial.assets)}."
-        )
-        if not warnings:
-            out.print(f"  Production's permits for this code name the record {short(record.id.hex())}.")
-
-    show(value, at.as_json, say)
+    assets = ", ".join(trial.assets)
+    lines = [f"{realm} has passed with the code {short(trial.code)}: it materialized {assets}."]
+    if not warnings:
+        lines.append(f"  Production's permits for this code name the record {short(record.id.hex())}.")
+    show_lines(value, at.as_json, *lines)
 
 
 @command(app, "end", "comity preview end pr-12 --folder own", "comity preview end pr-12 --folder own --yes")

@@ -101,14 +101,14 @@ def seconds_of(name: str, text: str) -> int:
     Raises:
         ConfigError: the text is not a time.
     """
+    if not text:
+        return 0
     try:
-        moment = datetime.fromisoformat(text) if text else None
+        moment = datetime.fromisoformat(text)
     except ValueError as exc:
         raise ConfigError(
             f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
         ) from exc
-    if moment is None:
-        return 0
     return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
 
 

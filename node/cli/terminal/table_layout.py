@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from typing import Final
 
 from rich.cells import cell_len
@@ -33,11 +34,8 @@ def table_lines(rows: Sequence[Sequence[str]], width: int) -> Iterator[str]:
     for row in rows:
         for number, group in enumerate(groups):
             cells = [_wrapped(row[index], widths[index]) for index in group]
-            for line in range(max(map(len, cells))):
-                parts = (
-                    (cell[line] if line < len(cell) else "", widths[index])
-                    for cell, index in zip(cells, group, strict=True)
-                )
+            for line in zip_longest(*cells, fillvalue=""):
+                parts = zip(line, (widths[index] for index in group), strict=True)
                 text = (" " * _GAP).join(part + " " * (wide - cell_len(part)) for part, wide in parts)
                 yield (" " * _INDENT if number else "") + text.rstrip()
 
@@ -51,16 +49,12 @@ def _narrow(widths: list[int], least: list[int], group: list[int], room: int) ->
         excess -= taken
 
 
-def _pieces(cell: str) -> list[str]:
-    return _PIECE.findall(cell) or [""]
-
-
 def _wrapped(cell: str, width: int) -> list[str]:
     """The lines of a cell. Blanks at a break are left out."""
     if cell_len(cell) <= width:
         return [cell]
     lines = [""]
-    for piece in _pieces(cell):
+    for piece in _PIECE.findall(cell):
         if lines[-1] and cell_len(lines[-1] + piece) > width:
             lines.append(piece.lstrip())
         else:
