@@ -113,11 +113,7 @@ def approve(
 
 
 def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecord:
-    """The credential that is named, or that of the same person in the coalition of an intent.
-
-    Raises:
-        ConfigError: the person has none there.
-    """
+    """Return the named credential, or that of the same person in the coalition of the intent."""
     from comity.node.signing.counterparts import credentials_for_run
 
     credentials = credentials_for_run(hand, named)
@@ -145,11 +141,7 @@ def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: st
 
 
 def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_json: bool) -> None:
-    """Print what was signed, which members were told, and whether it has an effect.
-
-    Raises:
-        typer.Exit: it changes nothing, or nobody is told of it.
-    """
+    """Print what was signed and which members were told. The status is 1 if the record has no effect."""
     what, record = "declined" if declined else "approval", done["record"]
     problem_of = _decline_problem if declined else _approval_problem
     problem = problem_of(hand, done["intent"], record) if out is None else ""
@@ -165,11 +157,7 @@ def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_j
 
 
 def _require_declinable(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
-    """Check that a key may decline under a credential. If its approval counts, that has to be withdrawn first.
-
-    Raises:
-        ConfigError: an approval with this key and credential counts, or the reason cannot be signed.
-    """
+    """Refuse a reason that cannot be signed, and a key whose approval under this credential counts and helps."""
     from comity.node.signing.asking import require_reason
 
     require_reason(reason)
@@ -203,7 +191,7 @@ def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
 def _withdraw_answers(
     hand: Hand, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
-    """Withdraw every approval of an intent that this key has signed and that counts, and that it declined."""
+    """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
     from comity.node.signing.asking import withdrawal
 
     shown = hand.reader().intent(intent_id)

@@ -1,4 +1,4 @@
-"""The origin of votes in sentences, as `comity decision show --working` prints it. `--json` has the codes."""
+"""The evaluation traces of votes, as `comity decision show --working` prints them. `--json` has the codes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _SUPPORTS: Final = {
 
 
 def say_workings(out: Console, decision: DecisionWorkings) -> None:
-    """Print the workings of a round of votes."""
+    """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
         out.print(f"The decision names the vote {short(vote)}, which is not held here.")
     for working in decision["workings"]:
@@ -83,7 +83,6 @@ def _say_working(out: Console, working: Any) -> None:
 
 
 def _why_uncounted(code: str) -> str:
-    """Return why a record does not count."""
     from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
 
     return NOT_COUNTED.get(code) or cause_sentence(code, {}) or code

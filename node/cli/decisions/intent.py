@@ -161,7 +161,7 @@ def explain(
 
 
 def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
-    """Name the nearest asset of the policies, because the name of an asset that none of them covers may be misspelled.
+    """Warn about each asset that no policy covers, and name the nearest asset that a policy covers.
 
     Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
     """

@@ -91,11 +91,7 @@ def standing_in_list(row: IntentSummary) -> str:
 
 
 def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool = False) -> None:
-    """Print the result of a dry run.
-
-    Args:
-        store_supposed: whether the dry run had to assume what the store of an output can do.
-    """
+    """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
     from comity.node.client.plain_values import plain_way
     from comity.node.messages.sentences import spelled
 
@@ -134,7 +130,6 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
 
 
 def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) -> None:
-    """Print what would be permitted of each output."""
     from comity.node.client.plain_values import plain_output
     from comity.node.messages.sentences import with_counting
 
@@ -320,7 +315,7 @@ def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
 
 
 def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
-    """Print what tells a waiting intent from others that would make the same."""
+    """Print the facts that distinguish a waiting intent from other intents for the same versions."""
     # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
     names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
     words = {"requester": "by", "purpose": "for", "realm": "in"}
@@ -340,11 +335,7 @@ def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
 
 
 def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
-    """Print what waits: this organization's own intents, and partners' intents that its people may approve.
-
-    Args:
-        member: this organization.
-    """
+    """Print the waiting intents of this organization, `member`, and partners' intents that its people may approve."""
     if not rows:
         out.print("Nothing waits.")
     for intent in rows:

@@ -372,7 +372,7 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
 
 
 def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
-    """Say the causes that may be about a dropped column which no cause names."""
+    """Print the causes that may explain a dropped column which no cause names."""
     for sentence in dict.fromkeys(map(term, causes)):
         out.print(f"  perhaps because {sentence}")
     if not causes:

@@ -87,7 +87,7 @@ def first_line(answers: Sequence[Reasons]) -> str:
 
 
 def _run_line(answers: Sequence[Reasons]) -> str:
-    """Name the asset of a run or an intent that has fared worst, and count the assets that were written."""
+    """Name the asset of a run or an intent that has the worst state, and count the assets that were written."""
     first, by_slot = answers[0], dict[tuple[str, str], list[Verdict]]()
     for verdict in (part for answer in answers for part in verdicts_of(answer)):
         by_slot.setdefault((verdict.asset, verdict.step), []).append(verdict)

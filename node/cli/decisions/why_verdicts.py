@@ -204,7 +204,10 @@ def _has_sources(request: ReasonIntent) -> bool:
 
 
 def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
-    """Return the intents that explain an asset: the newest request that came after its versions, then theirs."""
+    """Return the intents that explain an asset, each narrowed to that asset.
+
+    The newest request for a later generation comes first. The intents of the wrong and the current version follow.
+    """
     asset, wrong = reasons["name"], reasons["wrong"]
     requests = [of_asset(request, asset) for request in reasons["intents"]]
     behind = [
@@ -301,7 +304,12 @@ def _message(refusal: BridgeRefusal) -> str:
 
 
 def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict:
-    """Return the state of one asset of an intent that is narrowed to this asset."""
+    """Return the state of one asset of an intent that is narrowed to this asset.
+
+    Without a written version, an undecided intent keeps its standing. An asset without a permitted output is deferred
+    if it has votes and none refuses it, and otherwise refused. A permitted asset gets the first state that applies:
+    that of its written version, served, failed, barred, offered, begun, lapsed, permitted.
+    """
     asked, decided = request["intent"], request["decision"]
     version = next((row for row in request["written"] if row["asset"] == asset), None)
     label = _label(explanation, asked, asset, version)

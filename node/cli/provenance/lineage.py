@@ -384,7 +384,6 @@ def carry(
 
 
 def _target_of(bundle: Bundle) -> str:
-    """Return the target of a bundle, for people."""
     from comity.protocol.bodies.execution import Actuation
     from comity.protocol.writing.body_decoding import decode_body
 

@@ -123,7 +123,7 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
 
 
 def _roots_in(file: Path, digits: str | None) -> Roots:
-    """The roots with a fingerprint, among those of the epochs of a bundle or a proof."""
+    """Return the roots that have the fingerprint `digits`, from the epochs of a bundle or a proof."""
     from comity.attestation.bundles.roots import require_fingerprint, roots_at
     from comity.node.home.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle

@@ -54,7 +54,7 @@ class Contents:
         return {name: text for name, text in words.items() if text}
 
     def _restrictions(self, version: Actuation, terms: Sequence[Obligation]) -> Iterator[str]:
-        """A permit withholds a class by the keys of its columns. The inputs and the policies have their names."""
+        """Describe the restrictions. A permit has only the keys of columns; inputs and policies supply their names."""
         permitted = read_version(version, self._find)
         if permitted is None:
             yield from (obligation_form(term).in_words() for term in terms)

@@ -61,11 +61,7 @@ class Demands:
 
 
 def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bool, as_json: bool) -> None:
-    """Check a folder, and print the result.
-
-    Args:
-        is_pinned: whether the reader knows the roots from elsewhere.
-    """
+    """Check a folder, and print the result. With `is_pinned`, the reader knows the roots from elsewhere."""
     with work("checking the files", as_json=as_json) as shown:
         statement, unlisted = verified_statement(folder, roots)
         checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
@@ -119,7 +115,7 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
 def _check_demands(
     folder: Path, roots: Roots, checked: CheckedReport | None, demands: Demands, progress: OnProgress
 ) -> bool | None:
-    """Add to the verdict what only the reader knows. Returns whether the report continues the earlier report."""
+    """Apply `--witness` and `--after` to the verdict. Return whether the report continues the earlier report."""
     if checked is None or checked.verdict is None:
         if demands.after or demands.witnesses:
             raise wrong(
@@ -204,7 +200,7 @@ def _say_checked(out: Console, checked: CheckedReport) -> None:
 
 
 def roots_with(digits: str, folder: Path, roots: Roots) -> Roots:
-    """The roots of an earlier epoch in a folder, if they have a fingerprint. Each change of rules gives new roots."""
+    """Return the roots of the folder's epoch that has this fingerprint, or else `roots`. Each epoch has new roots."""
     wanted = "".join(digits.split()).lower()
     if fingerprint(roots).hex().startswith(wanted):
         return roots

@@ -1,1 +1,1 @@
-"""Run or adopt work: `comity exec`, `launch`, `adopt`, `preview` and `dev`."""
+"""Run or adopt work: `comity exec`, `launch`, `adopt`, `preview`, `dev`, `pool` and `offer`."""

@@ -80,11 +80,7 @@ def adopt(
 
 
 def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
-    """The program that reads projects, from the installed package.
-
-    Raises:
-        ConfigError: Dagster is not installed.
-    """
+    """Load the bridge's adoption by its entry point, because the node must not import Dagster."""
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINTS))

@@ -123,11 +123,6 @@ def _project_work(
     port: int,
     unbound: Literal["refuse", "allow"],
 ) -> ProjectWork | None:
-    """Return the work for a project; None if no project is named.
-
-    Raises:
-        ConfigError: options do not go together, there is no such project, or something is not installed.
-    """
     from comity.node.dev.dagster_processes import ProjectWork
     from comity.node.dev.founding import require_free_port
     from comity.node.dev.project import find_project, require_packages
@@ -288,11 +283,7 @@ class _Session:
 
 
 def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
-    """Print that the three nodes run, and what to try.
-
-    Args:
-        runs: whether a job or assets are run once and then everything ends. Then there is nothing to try.
-    """
+    """Print that the three nodes run, and what to try, unless the project only `runs` once."""
     out.print(
         f"Ready after {setup['seconds']} s: the coalition {setup['coalition_name']} ({short(setup['coalition'])}),"
         f" three throw-away members, environment {setup['realm']}."
@@ -385,7 +376,7 @@ def _say_project(out: Console, project: Any) -> None:
 
 
 def _say_end(out: Console, end: dict[str, Any], *, runs: bool) -> None:
-    """Print why `comity dev` ended, and the result of a single run, where it `runs` one."""
+    """Print why `comity dev` ended, and the result of its single run, if it has one."""
     if "run" in end:
         _say_run(out, end["run"], end["folder"] if end["kept"] else "")
     elif end["reason"] != "interrupted":

@@ -157,11 +157,6 @@ def _warn_of_purpose(values: Mapping[str, Any]) -> None:
 
 
 def _load_process() -> Process:
-    """Return the program that runs processes, from the installed package.
-
-    Raises:
-        ConfigError: the package, or one that it needs, is not installed.
-    """
     from importlib.metadata import entry_points
 
     entries = list(entry_points(group=ENTRY_POINTS))
@@ -186,7 +181,6 @@ def _is_stopped(report: ExecReport) -> bool:
 
 
 def _exit_status(report: ExecReport) -> int:
-    """Return the exit status for a report."""
     if _is_stopped(report):
         return DEFERRED if report["outcome"] in ("defer", "held") else NEGATIVE
     if report["status"]:

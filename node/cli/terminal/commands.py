@@ -185,7 +185,7 @@ def _flags_take_no_value(command: Any) -> None:
 
 
 def _in_each(command: Callable[P, None]) -> Callable[P, None]:
-    """Wrap a command that only looks. Programs get one JSON value, so they have to name a coalition."""
+    """Make a reading command answer for each coalition, if several could be meant. With `--json` it needs one."""
     function: Callable[..., None] = command
 
     @functools.wraps(function)

@@ -113,7 +113,6 @@ def described(exc: ComityError) -> tuple[str, str, str]:
 
 
 def status_of(exc: ComityError) -> int:
-    """Return the exit status for an error."""
     from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
     from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
     from comity.node.launching.dagster_webserver import OrchestratorUnreachableError

@@ -103,7 +103,7 @@ def local_home(given: Path | None) -> Path | None:
 
 
 def warnings_of(home: Home) -> list[str]:
-    """Say once for each coalition that is out that the command leaves it out."""
+    """Return a warning for each coalition that is out, once in each command."""
     now = running()
     if not home.has_several or not now.names.isdisjoint(_TELL_THEMSELVES):
         return []

@@ -25,11 +25,7 @@ REQUESTS_MAX: Final = 50
 
 
 def selection_of(at: ListOptions) -> Selection:
-    """The entries that a command was asked for.
-
-    Raises:
-        ConfigError: a time is malformed.
-    """
+    """The entries that a command was asked for."""
     from comity.node.client.selections import Selection
 
     return Selection(
@@ -54,12 +50,7 @@ def assets_wanted(at: ListOptions) -> str:
 
 
 def page_of(at: ListOptions, name: ListName) -> Listed:
-    """The entries of a list that a command was asked for, at most one page.
-
-    Raises:
-        ConfigError: as `selection_of`.
-        NodeError: as `NodeClient.listed`.
-    """
+    """The entries of a list that a command was asked for, at most one page."""
     chosen = selection_of(at)
     reader = at.hand().reader()
     page = reader.listed(name, chosen)

@@ -216,11 +216,7 @@ class ListOptions(CommonOptions):
 
 
 def require_free(out: Path | None, *others: Path, force: bool) -> None:
-    """Check that no file is overwritten by accident. `others` are files that the command changes anyway.
-
-    Raises:
-        ConfigError: there is such a file already.
-    """
+    """Refuse an existing file `out`, except with `force` or among `others`, which the command changes anyway."""
     if out is None or force or out.resolve() in {path.resolve() for path in others}:
         return
     if out.exists():

@@ -68,11 +68,7 @@ def tell(text: str) -> None:
 
 
 def warn(warnings: Sequence[str], *, strict: bool) -> None:
-    """Print warnings to the error output.
-
-    Raises:
-        ConfigError: `strict` is set, and there are warnings.
-    """
+    """Print warnings to the error output. With `strict`, any warning raises `ConfigError` instead."""
     if warnings and strict:
         raise ConfigError(f"nothing was signed, because of --strict: {'; '.join(warnings)}")
     for warning in warnings:

@@ -97,10 +97,7 @@ def work(text: str, *, as_json: bool, console: Console | None = None) -> Generat
 
 
 def _terminal() -> Console | None:
-    """Return a console for the error output, if it is a terminal; else None.
-
-    Rich alone is not asked, because environment variables can tell it that a file is a terminal.
-    """
+    """Return a console if the error output is a terminal. Environment variables can make Rich take a file for one."""
     if not sys.stderr.isatty():
         return None
     from rich.console import Console
