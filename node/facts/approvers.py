@@ -134,22 +134,21 @@ def entitlements(
     Raises:
         Refused: `form_invalid`.
     """
-    rows, now = list[Json](), core.clock.now()
+    now = core.clock.now()
     replaced = replaced_since(core, now)
-    for record, why in _credentials_with_reasons(core, intent, credentials_for(core, public), wanted):
-        rows.append(
-            {
-                "credential": record.id.hex(),
-                "member": record.member,
-                "subject": record.body.subject,
-                "classes": list(record.body.classes),
-                **credential_state(core, record, replaced, now),
-                "may": not why,
-                "code": why.code if isinstance(why, Cause) else why,
-                "why": _sentence(why, core, intent, record),
-            }
-        )
-    return rows
+    return [
+        {
+            "credential": record.id.hex(),
+            "member": record.member,
+            "subject": record.body.subject,
+            "classes": list(record.body.classes),
+            **credential_state(core, record, replaced, now),
+            "may": not why,
+            "code": why.code if isinstance(why, Cause) else why,
+            "why": _sentence(why, core, intent, record),
+        }
+        for record, why in _credentials_with_reasons(core, intent, credentials_for(core, public), wanted)
+    ]
 
 
 def entitled(
@@ -178,9 +177,7 @@ def _credentials_with_reasons(
 ) -> Iterator[tuple[VerifiedRecord[Credential], Cause | str]]:
     """Each credential with the reason why an approval under it would change nothing; empty if it would help."""
     used = {
-        record.authority
-        for record in approvals_of(core, intent)
-        if approval_state(core, record, intent) == "counts"
+        record.authority for record in approvals_of(core, intent) if not why_not_counted(core, record, intent)
     }
     closed = _why_closed(core, intent)
     for record in credentials:
@@ -277,9 +274,7 @@ def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[V
 
     The number for each person is limited, so that nobody's statements hide another person's.
     """
-    members: defaultdict[str, defaultdict[tuple[bytes, bytes], list[SignedRecord]]] = defaultdict(
-        lambda: defaultdict(list)
-    )
+    members = defaultdict[str, dict[tuple[bytes, bytes], list[SignedRecord]]](lambda: defaultdict(list))
     statements = about_of_all(core.store, intent.id, core.holdings.epoch.members, "observation")
     for word in sorted(statements, key=_age, reverse=True):
         people, header = members[word.header.member], word.header
@@ -297,21 +292,6 @@ def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
     whatever else was said.
     """
     return record.header.at, record.header.outcome == "approved", record.id
-
-
-def approval_state(
-    core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
-) -> str:
-    """The state of an approval now: `counts`, `withdrawn`, `expired`, `of something else`, or `does not count`.
-
-    An approval is also `withdrawn` if the approver's credential was taken back. The state does not say whether the
-    approval is enough.
-    """
-    return _state_for(why_not_counted(core, record, intent))
-
-
-def _state_for(why: Cause | str) -> str:
-    return _STATES.get(why, "does not count") if isinstance(why, str) else "does not count"
 
 
 def why_not_counted(
@@ -342,11 +322,6 @@ def _not_counted_sentence(why: Cause | str) -> str:
     return sentence or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
 
 
-def approvals_shown(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
-    """The approvals of an intent, each with its author, its end and its state."""
-    return [approval_row(core, record, intent) for record in approvals_of(core, intent)]
-
-
 def approval_row(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
 ) -> ApprovalSummary:
@@ -358,7 +333,7 @@ def approval_row(
         **author_of(core, record),
         "not_after": record.body.not_after,
         "realm": record.header.realm,
-        "state": _state_for(why),
+        "state": _STATES.get(why, "does not count") if isinstance(why, str) else "does not count",
         "reason": why.code if isinstance(why, Cause) else why,
         "why": _not_counted_sentence(why),
     }
@@ -383,6 +358,11 @@ def credential_of(core: CoalitionCore, record: AnyRecord) -> Credential | None:
     return held.body if held is not None else None
 
 
+def signer_name(core: CoalitionCore, record: AnyRecord) -> str:
+    """The subject of the credential under which a record was signed, or else the record's member."""
+    return getattr(credential_of(core, record), "subject", record.member)
+
+
 def approvals_by(core: CoalitionCore, public: str) -> Json:
     """The newest approvals that a key has signed, each with its intent and assets, and whether there are older ones.
 
@@ -397,11 +377,7 @@ def approvals_by(core: CoalitionCore, public: str) -> Json:
             if observation.header.key != signer or observation.header.outcome != "approved":
                 continue
             record = core.holdings.get(observation.id, Observation)
-            asked = (
-                core.holdings.get(observation.header.subject[0], Intent)
-                if observation.header.subject
-                else None
-            )
+            asked = core.holdings.get(next(iter(observation.header.subject), None), Intent)
             if record is None or asked is None:
                 continue
             if len(rows) == APPROVALS_MAX:

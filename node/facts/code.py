@@ -203,11 +203,8 @@ class Code:
         realm = intent.header.realm if intent is not None else credential.realms[0]
         purpose = intent.body.purpose if intent is not None else next(iter(credential.purposes), "")
         findings = [bound_problem(chain, "approve", name, realm, purpose) for name in names_of(self.asset)]
-        return (
-            cause_sentence(findings[0].cause.code, findings[0].cause.parameters)
-            if findings[0] and all(findings)
-            else ""
-        )
+        first = findings[0]
+        return cause_sentence(first.cause.code, first.cause.parameters) if first and all(findings) else ""
 
     def helps(self, chain: Chain, need: TermForm) -> bool:
         """Whether a review under a chain would count, and meet a need."""
@@ -244,13 +241,10 @@ class Code:
 
     def shown(self, need: TermForm | None = None) -> AssetCode:
         """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
-        chains = {record.id: _standing(self.core, record)[1] for record in self.held}
-        problems = {
-            record.id: self.problem(chain, record.body.claim)
-            if isinstance(chain := chains[record.id], Chain)
-            else ""
-            for record in self.held
-        }
+        problems: dict[bytes, str] = {}
+        for record in self.held:
+            chain = _standing(self.core, record)[1]
+            problems[record.id] = self.problem(chain, record.body.claim) if isinstance(chain, Chain) else ""
         rows = [statement_row(self.core, record, problems[record.id]) for record in self.held]
         valid = [signed for signed in self.signed if not problems[signed.record.id]]
         authorships = tuple(signed for signed in valid if signed.is_authorship)
@@ -259,9 +253,8 @@ class Code:
             writer, authorships, tuple(signed for signed in valid if not signed.is_authorship)
         ).facts()
         earlier, changes = self._last_review(need) if self.source is not None else (None, None)
-        reviews = sorted(
-            (row for row in rows if self._fits(row, need)), key=lambda row: row["state"] != "counts"
-        )
+        reviews = (row for row in rows if self._fits(row, need))
+        review = min(reviews, key=lambda row: row["state"] != "counts", default=None)
         return {
             "asset": self.asset,
             "digest": (self.source or b"").hex(),
@@ -271,7 +264,7 @@ class Code:
             "statements": rows,
             "earlier": earlier,
             "changes": changes,
-            "said": self._review_sentence(next(iter(reviews), None), earlier, changes, need),
+            "said": self._review_sentence(review, earlier, changes, need),
         }
 
     def _review_sentence(
@@ -284,19 +277,11 @@ class Code:
         if self.source is None:
             return "the request names no code digest, so no review counts for it"
         if review is not None:
-            ending = (
-                f"does not count: {review['why']}"
-                if review["why"]
-                else f"lasts until {date_of(review['not_after'])}"
-            )
-            if (
-                need
-                and "class" not in need.parameters
-                and review["kind"] == "automation"
-                and not review["why"]
-            ):
-                ending = "does not meet a rule that asks for a person's review"
-            return f"{_review_phrase(review)} {ending}"
+            if review["why"]:
+                return f"{_review_phrase(review)} does not count: {review['why']}"
+            if need and "class" not in need.parameters and review["kind"] == "automation":
+                return f"{_review_phrase(review)} does not meet a rule that asks for a person's review"
+            return f"{_review_phrase(review)} lasts until {date_of(review['not_after'])}"
         if earlier is None:
             return f"this node knows no {'such ' if need and need.parameters else ''}review"
         if changes is None:
@@ -323,22 +308,15 @@ def reviews_lacking(
 def left_unreviewed(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
     """The assets that a permit has left out for a review, until they have that review or another request."""
     unreviewed: dict[str, TermForm] = {}
-    at = intent.header.at
+    at, realm = intent.header.at, intent.header.realm
     under_way = (tracked.intent for tracked in core.requester.under_way() if tracked.standing in UNDECIDED)
-    waiting = {
-        (other.header.realm, output.asset, output.source)
-        for other in under_way
-        for output in other.body.classes
-    }
+    in_realm = (other.body for other in under_way if other.header.realm == realm)
+    waiting = {(output.asset, output.source) for body in in_realm for output in body.classes}
     for group, need in reviews_lacking(core, intent):
-        if (intent.header.realm, group.asset, group.source) in waiting:
+        if (group.asset, group.source) in waiting:
             continue
         asked = core.store.asking(core.coalition, asset=group.asset, member=intent.member, since=at)
-        others = (
-            other
-            for other in core.holdings.get_all(asked, Intent)
-            if other.header.realm == intent.header.realm
-        )
+        others = (other for other in core.holdings.get_all(asked, Intent) if other.header.realm == realm)
         if any(other.header.at > at or is_open(core, other) for other in others):
             continue
         code = Code(core, group.asset, group.source, intent)
@@ -390,11 +368,8 @@ def _detailed_need(
     sources = {group.asset: group.source for group in lacking or intent.body.classes}
     codes = [Code(core, asset, source, intent) for asset, source in sources.items()][:ASSETS_TOLD_MAX]
     if all(code.source is None for code in codes):
-        why = (
-            "a dry run does not know the code: `comity code show ASSET`"
-            if judgements
-            else codes[0].shown()["said"]
-        )
+        unknown = "a dry run does not know the code: `comity code show ASSET`"
+        why = unknown if judgements else codes[0].shown()["said"]
         return replace(need, message=f"{need.message} ({why})")
     shown = [code.shown(need) for code in codes]
     sentences = [f"{named_here(core, row['asset'])}: {row['said']}" for row in shown]

@@ -86,10 +86,11 @@ def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> Dec
 
 def declined_causes(rows: Iterable[DeclinedApproval]) -> list[TermForm]:
     """The rows of `declined` as causes, each with a sentence for people."""
-    return [_cause(row["by"], ", ".join(row["classes"]), row["member"], row["reason"]) for row in rows]
+    return list(map(_cause, rows))
 
 
-def _cause(subject: str, classes: str, member: str, reason: str) -> TermForm:
+def _cause(row: DeclinedApproval) -> TermForm:
+    subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
     # The author may have written anything as the reason. The quotes show where it ends.
     why = named(reason) if reason else "no reason was given"
     return TermForm(

@@ -89,7 +89,7 @@ def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentV
     """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
     for held in core.holdings.about(record.id):
-        if is_a(held, Vote) and held.body.t >= _t_of(newest.get(held.member)):
+        if is_a(held, Vote) and held.body.t >= newest.get(held.member, held).body.t:
             newest[held.member] = held
     vote = newest.get(core.identity.member)
     outcomes = [judgement.outcome for judgement in vote.body.judgements] if vote is not None else []
@@ -112,10 +112,6 @@ def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentV
         "permit": decision.id.hex() if decision is not None and kind == "permit" else "",
         "refusal": decision.id.hex() if decision is not None and kind == "refusal" else "",
     }
-
-
-def _t_of(vote: VerifiedRecord[Vote] | None) -> int:
-    return vote.body.t if vote is not None else -1
 
 
 def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -> dict[str, IntentInput]:
@@ -185,10 +181,7 @@ def data_classes_of(
 
 
 def _classes_of_inputs(core: CoalitionCore, group: ItemClass) -> set[str]:
-    wanted = group.all_inputs()
-    states = (
-        version.header.governance for i in wanted if (version := core.holdings.get(i, Actuation)) is not None
-    )
+    states = (version.header.governance for version in core.holdings.get_all(group.all_inputs(), Actuation))
     return {name for state in states if state is not None for name in state.data_classes}
 
 
@@ -240,10 +233,7 @@ def is_outdated(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
         if standing_of(core, intent) != "permitted":
             return False
         permits = core.store.about(intent.id, "permit", member=intent.member)
-        if any(
-            isinstance(record.body, Start | Actuation)
-            for permit in permits
-            for record in core.holdings.under(permit.id)
-        ):
+        work = (record for permit in permits for record in core.holdings.under(permit.id))
+        if any(isinstance(record.body, Start | Actuation) for record in work):
             return False
     return has_newer_inputs(core, intent)

@@ -34,20 +34,11 @@ def require_lists_of_version(core: CoalitionCore, records: Iterable[AnyRecord], 
 def applied_to(core: CoalitionCore, versions: Iterable[AnyRecord]) -> list[Obligation]:
     """The restrictions of versions, if this organization owns some of their data."""
     states = (state for version in versions if (state := version.header.governance) is not None)
-    return [
-        restriction
-        for state in states
-        if core.identity.member in state.owners
-        for restriction in state.restrictions
-    ]
+    return [term for state in states if core.identity.member in state.owners for term in state.restrictions]
 
 
 def lists_named(core: CoalitionCore, obligations: Iterable[Obligation | TermForm]) -> set[str]:
-    return {
-        asset_id(core, str(obligation.parameters.get("list")))
-        for obligation in obligations
-        if obligation.code in LISTS
-    }
+    return {asset_id(core, str(term.parameters.get("list"))) for term in obligations if term.code in LISTS}
 
 
 def unrecorded(core: CoalitionCore, lists: Iterable[str], realm: str) -> list[str]:

@@ -54,7 +54,7 @@ def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
         Refused: `form_invalid`: the text cannot be the beginning of an id.
     """
     digits = 2 * DIGEST_BYTES
-    if not ID_DIGITS_MIN <= len(beginning) <= digits or not _HEX.issuperset(beginning):
+    if not _is_id_prefix(beginning):
         raise Refused(
             "form_invalid", f"an id has {digits} hex digits. Give at least the first {ID_DIGITS_MIN}", 422
         )

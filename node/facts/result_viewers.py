@@ -19,14 +19,11 @@ def classes_to_look(
 ) -> list[str]:
     """The classes in which the holder of a credential may approve a result now. Without one, it sees no rows."""
     now = core.clock.now()
-    if credential_state(core, credential, {}, now)["state"] != "in force" or core.holdings.sets_aside(
-        credential.id
-    ):
+    if credential_state(core, credential, {}, now)["state"] != "in force":
         return []
-    lacks = (
-        needs
-        for to in recipients_waited_for(core.holdings, version)
-        for needs in lacking_for(core, version, to).values()
-    )
+    if core.holdings.sets_aside(credential.id):
+        return []
+    recipients = recipients_waited_for(core.holdings, version)
+    lacks = (needs for to in recipients for needs in lacking_for(core, version, to).values())
     held = classes_for_version(core.holdings, governance_in(core), credential.id, version, now)
     return sorted({name for needs in lacks for name in needs.each_version if name in held})

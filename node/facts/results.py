@@ -62,9 +62,8 @@ def own_slots(core: CoalitionCore) -> Iterator[Head]:
             has = (
                 rule.data_class for bundle in core.policies if (rule := bundle.rule_for(version.body.asset))
             )
-            yield from (
-                heads if any(class_within(name, outer) for name in (*had, *has) for outer in classes) else ()
-            )
+            if any(class_within(name, outer) for name in (*had, *has) for outer in classes):
+                yield from heads
 
 
 def is_result(core: CoalitionCore, version: VersionRecord, to: str) -> bool:
@@ -247,14 +246,10 @@ def _lists_of_extract(core: CoalitionCore, version: VersionRecord) -> set[str]:
 
 
 def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, VersionRecord]]:
-    heads = (
-        (holder, head)
-        for holder in core.coalitions.present()
-        for head in standing_heads(holder, asset, "", realm)
-    )
     versions = [
         (holder, version)
-        for holder, head in heads
+        for holder in core.coalitions.present()
+        for head in standing_heads(holder, asset, "", realm)
         if (version := holder.holdings.get(head.actuation, Actuation))
     ]
     return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]

@@ -35,7 +35,9 @@ def state_of(core: CoalitionCore, target: AnyRecord) -> str:
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.
     """
-    kinds = {record.header.kind for record in _revocations_of(core, target)}
+    links, now = credentials_above([target], core.holdings.get), core.clock.now()
+    adverse = core.holdings.adverse_about({target.id})
+    kinds = {record.header.kind for record in adverse if takes_back(record, target, links, now)}
     if not kinds and is_a(target, Credential):
         return core.restored.state_of(target)
     return "revoked" if "revocation" in kinds else "suspended" if kinds else ""
@@ -64,17 +66,13 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
     version = next((record for record in signed if is_a(record, Actuation)), None)
     is_spoken_of = version is not None and bool(holdings.adverse_about({version.id}))
     adverse = weighed(holdings, version, core.clock.now()) if version is not None and is_spoken_of else None
-    for i in (
-        adverse.ids if adverse is not None and version is not None and version.id in adverse.marked else ()
-    ):
-        spoken = holdings.get(i, Observation)
-        if spoken is not None and version is not None and is_mark(spoken, version):
-            rows.append(_mark(spoken, str(spoken.body.parameters.get("input", "")), "actuation"))
-    if (
-        adverse is None
-        or version is None
-        or not (adverse.against.get(version.id) or version.id in adverse.struck)
-    ):
+    stays_valid = True
+    if version is not None and adverse is not None:
+        reports = holdings.get_all(adverse.ids if version.id in adverse.marked else (), Observation)
+        marks = (report for report in reports if is_mark(report, version))
+        rows += (_mark(mark, str(mark.body.parameters.get("input", "")), "actuation") for mark in marks)
+        stays_valid = not adverse.against.get(version.id) and version.id not in adverse.struck
+    if stays_valid:
         for row in rows:
             row["message"] += "; the version stays valid"
     return rows[:MARKS_MAX]
@@ -103,13 +101,6 @@ def _mark_sentence(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
     stolen = f", its key counts as stolen since {date_of(since)}" if since else ""
     return f"{what} was withdrawn {at} by the {record.header.kind} {by}{stolen}"
-
-
-def _revocations_of(core: CoalitionCore, target: AnyRecord) -> list[AnyRecord]:
-    links = credentials_above([target], core.holdings.get)
-    now = core.clock.now()
-    adverse = core.holdings.adverse_about({target.id})
-    return [record for record in adverse if takes_back(record, target, links, now)]
 
 
 def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:

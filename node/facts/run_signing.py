@@ -54,11 +54,7 @@ def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterabl
     held = next((run for run in waiting if run.makes and not is_signed(core, run)), None)
     if held is None or len(held.makes) > ASSETS_MAX:
         return None
-    own = [
-        record
-        for record in (credentials_for(core, public) if public else [])
-        if record.member == intent.member
-    ]
+    credentials = credentials_for(core, public) if public else []
     return {
         "run": held.origin,
         "job": held.job,
@@ -71,7 +67,8 @@ def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterabl
                 "subject": credential.body.subject,
                 "why": why_refused(core, held, credential),
             }
-            for credential in own
+            for credential in credentials
+            if credential.member == intent.member
         ],
     }
 

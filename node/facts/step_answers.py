@@ -32,6 +32,7 @@ from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.code import ASSETS_TOLD_MAX, needs_told
 from comity.node.facts.declined_approvals import declined, declined_causes
 from comity.node.facts.evidence import is_aging
+from comity.node.facts.intent_status import mode_of
 from comity.node.facts.unconfirmed_restore import approvers_waiting, term_of
 from comity.node.facts.undeclared_columns import classed_keys, with_ended
 from comity.node.messages.sentences import with_columns_as_written
@@ -191,11 +192,7 @@ def _votes(core: CoalitionCore, tracked: TrackedIntent) -> dict[str, str]:
     by_member: dict[str, str] = {}
     for member in sorted(core.holdings.epoch.members):
         vote = tracked.votes.get(member)
-        if vote is not None:
-            modes: Iterable[Mode] = (j.outcome.mode for j in vote.body.judgements)
-            by_member[member] = str(min(modes, key=lambda mode: mode.rank))
-        else:
-            by_member[member] = tracked.declined.get(member, "silent")
+        by_member[member] = mode_of(vote) if vote is not None else tracked.declined.get(member, "silent")
     return by_member
 
 

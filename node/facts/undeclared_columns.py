@@ -88,10 +88,8 @@ def with_ended(
         has = {column_key(column_spelled(name)) for name in output.columns}
         left = ((key, label) for key, label in of_asset[output.asset].items() if has and key not in has)
         ended[id(output.columns)] = dict(sorted((column_as_written(names.get(k, "")), c) for k, c in left))
-    governance, groups = (
-        core.holdings.governance(),
-        {group.asset: group for group in classes if group.columns},
-    )
+    governance = core.holdings.governance()
+    groups = {group.asset: group for group in classes if group.columns}
     renamed = {
         name: _renamable(governance, group, of_asset[name]) for name, group in groups.items() if governance
     }
@@ -187,10 +185,8 @@ def classes_of_version(core: CoalitionCore, version: VerifiedRecord[Actuation]) 
     governance, state = core.holdings.governance(), version.header.governance
     if governance is None or state is None:
         return defaultdict(set)
-    asked, permit = (
-        core.holdings.get(version.body.intent, Intent),
-        core.holdings.get(version.body.permit, Permit),
-    )
+    asked = core.holdings.get(version.body.intent, Intent)
+    permit = core.holdings.get(version.body.permit, Permit)
     if asked is None or permit is None:
         return unpacked(governance, state.column_classes)
     return inherited(governance, [Input(version, state)], {asked.id: asked, permit.id: permit})

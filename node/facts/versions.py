@@ -53,7 +53,7 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -
     asset = version.body.asset
     if version.member != core.identity.member:
         return False
-    records = {core: version, **dict(core.coalitions.twins(core, version))}
+    records = dict(with_twins(core, version))
     for coalition in core.coalitions:
         signed = list(placed_controls(coalition.store, "audit_mode"))
         place = coalition.store.place(records[coalition].id) if coalition in records else 0
@@ -105,17 +105,14 @@ def certificate_problems(
         return checked[permit.id + intent.id]
 
     for core, version in versions:
-        permit, intent = (
-            core.holdings.get(version.body.permit, Permit),
-            core.holdings.get(version.body.intent, Intent),
-        )
+        permit = core.holdings.get(version.body.permit, Permit)
+        intent = core.holdings.get(version.body.intent, Intent)
         if version.header.outcome != "promoted" or permit is None or intent is None:
             yield (core, version), refuse("lineage_missing", asset=version.body.asset)
             continue
         held, _ = lineage_of((version.id,), core.holdings.get)
-        if (
-            problem := actuation_problem(version, permit, intent, held, core.holdings.epochs, once)
-        ) is not None:
+        problem = actuation_problem(version, permit, intent, held, core.holdings.epochs, once)
+        if problem is not None:
             yield (core, version), problem
 
 
@@ -126,10 +123,8 @@ def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) ->
         raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
     findings = [finding for findings in adverse.against.values() for finding in findings]
     if version.id in adverse.struck:
-        return [
-            refuse("input_struck", reason=adverse.struck[version.id], **version_named(version)),
-            *findings,
-        ]
+        reason = adverse.struck[version.id]
+        return [refuse("input_struck", reason=reason, **version_named(version)), *findings]
     return findings
 
 

@@ -122,12 +122,9 @@ def spelled(term: TermForm) -> str:
 
 def with_counting(obligation: TermForm) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
-    sentence, is_group = spelled(obligation), obligation.code == "min_group_rows"
-    return (
-        f"{sentence}; it counts the rows of the table"
-        if is_group and "distinct" not in obligation.parameters
-        else sentence
-    )
+    if obligation.code == "min_group_rows" and "distinct" not in obligation.parameters:
+        return f"{spelled(obligation)}; it counts the rows of the table"
+    return spelled(obligation)
 
 
 def with_columns(cause: TermForm) -> str:

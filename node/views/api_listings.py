@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from comity.attestation.judgement.case import Governance
@@ -164,13 +164,12 @@ def revocations(core: CoalitionCore, wanted: Selection) -> Listed:
         and chosen.of_outcome(kind)
         and (not (wanted.person or wanted.asset or wanted.data_class) or _is_about(core, record, chosen))
     ]
-    page = page_of_rows(
-        records,
-        lambda record: place_of(record.header.at, record.id.hex()),
-        lambda record: record.member,
-        chosen,
-    )
+    page = _record_page(records, chosen)
     return Listed([taken_back.row_of(core, record) for record in page.rows], page.next)
+
+
+def _record_page(records: Iterable[AnyRecord], chosen: Filter) -> Listed:
+    return page_of_rows(records, lambda r: place_of(r.header.at, r.id.hex()), lambda r: r.member, chosen)
 
 
 def _is_about(core: CoalitionCore, revocation: AnyRecord, chosen: Filter) -> bool:
@@ -280,13 +279,4 @@ def lineage(core: CoalitionCore, target: bytes, wanted: Selection) -> Lineage:
         row = ancestry.version_row(holder, version) if wanted.outcome else None
         return row is None or chosen.of_outcome(row["state"], row.get("mode", ""))
 
-    def choose(versions: list[VerifiedRecord[Actuation]]) -> Listed:
-        matching = filter(is_wanted, versions)
-        return page_of_rows(
-            matching,
-            lambda version: place_of(version.header.at, version.id.hex()),
-            lambda version: version.member,
-            chosen,
-        )
-
-    return ancestry.lineage(core, target, choose)
+    return ancestry.lineage(core, target, lambda versions: _record_page(filter(is_wanted, versions), chosen))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.judgement.case import Governance
@@ -38,12 +37,7 @@ from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.spelling import column_spelled, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import (
-        LeftOpen,
-        ObservationEntry,
-        ObservationGap,
-        ObservationReport,
-    )
+    from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""
@@ -72,19 +66,19 @@ def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> Observatio
     shown = sorted((row for row in asked if row.asset in newest), key=_order)
     assets = {row.asset for row in shown}
     ungoverned = {asset for asset in assets if _is_ungoverned(core, asset, newest)}
-    known = _Known(newest, _readers_by_asset(newest), policy_in_force(core))
+    readers, policy = _readers_by_asset(newest), policy_in_force(core)
+    entries = [_entry(core, row, newest, readers, policy) for row in shown if row.asset not in ungoverned]
     return {
         "patterns": list(core.observed().patterns),
         "assets": len(assets),
         "ungoverned": sorted(ungoverned),
         "enforced": sorted({row.asset for row in asked} - assets),
-        "observations": [
-            entry
-            for row in shown
-            if row.asset not in ungoverned
-            and ((entry := _entry(core, row, known))["outcome"] != UNGOVERNED or entry["in_newest"])
+        "observations": [entry for entry in entries if entry["outcome"] != UNGOVERNED or entry["in_newest"]],
+        "gaps": [
+            {"first": int(row.reason.removeprefix(GAP)), "last": row.updated}
+            for row in rows
+            if not row.asset and row.updated >= since and row.reason != ALIVE
         ],
-        "gaps": [gap for row in rows if not row.asset and row.updated >= since for gap in _gaps(row)],
         "left_open": list(_left_open(core, sorted(assets), newest)),
     }
 
@@ -140,20 +134,6 @@ def _newest_reasons(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
     }
 
 
-@dataclass(frozen=True, slots=True)
-class _Known:
-    """The facts for all entries.
-
-    Attributes:
-        readers: by asset, the assets whose newest run read it.
-        policy: the policy in force.
-    """
-
-    newest: Newest
-    readers: Mapping[str, list[str]]
-    policy: str
-
-
 def _is_ungoverned(core: CoalitionCore, asset: str, newest: Newest) -> bool:
     """Whether no policy covers an asset, nor did one cover an input of its newest run."""
     governance = core.holdings.governance()
@@ -171,14 +151,16 @@ def _readers_by_asset(newest: Newest) -> dict[str, list[str]]:
 
 
 def _order(row: Observation) -> tuple[str, int]:
-    return row.asset, _ORDER.index(seen_in(row).outcome) if row.asset else 0
+    return row.asset, _ORDER.index(seen_in(row).outcome)
 
 
-def _entry(core: CoalitionCore, row: Observation, known: _Known) -> ObservationEntry:
+def _entry(
+    core: CoalitionCore, row: Observation, newest: Newest, readers: Mapping[str, list[str]], policy: str
+) -> ObservationEntry:
     seen = seen_in(row)
-    in_newest = seen in known.newest[row.asset]
-    outdated = seen.policy != known.policy
-    advice, command = _advice(core, row.asset, seen, known.newest) if in_newest and not outdated else ("", "")
+    in_newest = seen in newest[row.asset]
+    outdated = seen.policy != policy
+    advice, command = _advice(core, row.asset, seen, newest) if in_newest and not outdated else ("", "")
     withholds = in_newest and seen.outcome == "restrict" and seen.cause.code != "kept_apart"
     columns = str(seen.cause.parameters.get("columns", "")).replace(",", ", ")
     if not columns and (classes := seen.cause.parameters.get("column_classes")):
@@ -197,15 +179,10 @@ def _entry(core: CoalitionCore, row: Observation, known: _Known) -> ObservationE
         "last": row.updated,
         "in_newest": in_newest,
         "outdated": outdated,
-        "readers": known.readers.get(row.asset, []) if withholds else [],
+        "readers": readers.get(row.asset, []) if withholds else [],
         "advice": advice,
         "command": command,
     }
-
-
-def _gaps(row: Observation) -> Iterator[ObservationGap]:
-    if row.reason != ALIVE:
-        yield {"first": int(row.reason.removeprefix(GAP)), "last": row.updated}
 
 
 def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:

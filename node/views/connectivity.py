@@ -122,11 +122,8 @@ class ConnectionView:
         reason = f"{self._always.pairs()}, because this node knows no working address of them"
         if not self.dialable:
             return f"{reason}. One member has to stop its node, and run `{ADD_ADDRESS}`"
-        needed = (
-            self.dialable
-            if self.dialable <= self.earlier
-            else set[str]().union(*self._always.apart) & self.earlier
-        )
+        apart = set[str]().union(*self._always.apart)
+        needed = self.dialable if self.dialable <= self.earlier else apart & self.earlier
         return (
             f"{reason}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
             " give all but one member an address"

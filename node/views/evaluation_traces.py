@@ -66,7 +66,6 @@ if TYPE_CHECKING:
         WorkingApproval,
         WorkingAuthority,
         WorkingEvidence,
-        WorkingProblem,
     )
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
@@ -98,9 +97,7 @@ def round_of(core: CoalitionCore, named: bytes) -> Round:
         Refused: `not_found`.
     """
     record = core.holdings.get(named)
-    decision = record
-    if is_a(record, Intent):
-        decision = newest_decision(core, record)
+    decision = newest_decision(core, record) if is_a(record, Intent) else record
     if is_decision(decision):
         body = decision.body
         lost = tuple(i for i in body.votes if core.holdings.get(i, Vote) is None)
@@ -179,22 +176,21 @@ def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
     missing = missing_behind(core, first)
     if missing:
         shown["missing"] = [_missing_record(core, i) for i in missing[:MISSING_NAMED_MAX]]
-        shown["problem"] = _problem("records_missing", f"records that it rests on: {len(missing)}")
+        shown["problem"] = {"code": "records_missing", "message": f"records that it rests on: {len(missing)}"}
         return shown
     case = case_behind(core, first)
     if case is None:
-        shown["problem"] = _problem("governance_missing", "the epoch, or what was in force under it")
+        shown["problem"] = {
+            "code": "governance_missing",
+            "message": "the epoch, or what was in force under it",
+        }
         return shown
     judged = judge(case)
     if isinstance(judged, Fault):
-        shown["problem"] = _problem(judged.code, judged.detail)
+        shown["problem"] = {"code": judged.code, "message": judged.detail}
         return shown
     shown["votes"] = [_vote_comparison(vote, differences(case, judged, vote)) for vote in signed]
     return {**shown, "computed": True, **_working(core, case, judged)}
-
-
-def _problem(code: str, detail: str) -> WorkingProblem:
-    return {"code": code, "message": detail}
 
 
 def _missing_record(core: CoalitionCore, record_id: bytes) -> MissingRecord:
@@ -321,11 +317,11 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
     if isinstance(chain, Finding):
         return []
-    approvals = {i: r for i, r in counted.items() if _is_approval(r)}
+    approvals = {i: r for i, r in counted.items() if is_a(r, Observation) and r.body.claim == "approval"}
     others = {i: r for i, r in counted.items() if i not in approvals}
     rows: list[WorkingApproval] = []
     for record_id in sorted(approvals):
-        alone = {**others, record_id: approvals[record_id]}
+        alone: dict[bytes, AnyRecord] = {**others, record_id: approvals[record_id]}
         classes, notes = approvals_for(case.intent, chain, alone, governance.epoch, governance.taxonomy, t)
         reasons = [str(note.cause.parameters.get("reason", "")) for note in notes]
         rows.append(
@@ -339,10 +335,6 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
             }
         )
     return rows
-
-
-def _is_approval(record: AnyRecord) -> bool:
-    return isinstance(record.body, Observation) and record.body.claim == "approval"
 
 
 def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
@@ -403,7 +395,7 @@ def _class(
             statement_row(core, r) for r in only(Observation, map(counted.get, working.statements))
         ],
         "policies": [_policy(core, case, counted, bundle, group) for bundle in working.bundles],
-        "inputs": [_input(case, counted, i) for i in _inputs_of(group)],
+        "inputs": [_input(case, counted, i) for i in sorted(group.all_inputs())],
         "transitions": _transitions(case, counted, group),
         "live": list(working.judgement.live),
         "state": plain(working.judgement.state),
@@ -465,10 +457,6 @@ def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClas
         }
         for record in transitions
     ]
-
-
-def _inputs_of(group: ItemClass) -> list[bytes]:
-    return sorted(group.all_inputs())
 
 
 def _input(case: Case, counted: Mapping[bytes, AnyRecord], actuation_id: bytes) -> JudgedInput:

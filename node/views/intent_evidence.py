@@ -70,10 +70,6 @@ def _recognised(core: CoalitionCore, evidence: Attestation) -> dict[str, bool]:
         and not state_of(core, record)
         and (record.body.not_after == 0 or now < record.body.not_after)
     ]
-    recognised = {
-        "code_recognised": any(evidence.context.code in values.code for values in known),
-        "distributions_recognised": any(
-            evidence.context.distributions in values.distributions for values in known
-        ),
-    }
-    return recognised if publishers else {}
+    code = any(evidence.context.code in values.code for values in known)
+    packages = any(evidence.context.distributions in values.distributions for values in known)
+    return {"code_recognised": code, "distributions_recognised": packages} if publishers else {}

@@ -168,39 +168,29 @@ def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionRepor
     """One report as a sentence."""
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
-    member = row["member"]
+
+    def term(code: str, text: str, **about: str) -> TermForm:
+        return TermForm(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
+
     if record is not None and says_out_of_date(record.body):
         named = str(parameters.get("input", ""))
         why = (
             f"it was made from {_input_named(core, version, named)}" if named else "a list has changed since"
         )
-        return TermForm(
-            OUT_OF_DATE, {"member": member}, message=f"{member} reports that it is out of date: {why}"
-        )
+        return term(OUT_OF_DATE, f"reports that it is out of date: {why}")
     if row["claim"] == ANCESTOR_FAILED:
         source = _input_named(core, version, str(parameters.get("input", "")))
-        return TermForm(
-            "input_marked",
-            {"member": member, "input": source},
-            message=f"{member} reports that its input was invalidated or tainted later: {source}",
-        )
+        text = f"reports that its input was invalidated or tainted later: {source}"
+        return term("input_marked", text, input=source)
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
         checks = ", ".join(check["code"] for check in row["checks"])
         looked = f" ({checks})" if checks else ""
-        return TermForm(
-            code,
-            {"member": member, "checks": checks},
-            message=f"{member} found that it does not verify{looked}",
-        )
+        return term(code, f"found that it does not verify{looked}", checks=checks)
     if row["outcome"] != "failed":
-        return TermForm(code, {"member": member}, message=f"{member} has said of it: {row['outcome']}")
+        return term(code, f"has said of it: {row['outcome']}")
     check = str(parameters.get("check", row["claim"]))
-    return TermForm(
-        code,
-        {"member": member, "check": check},
-        message=f"{member} found that the check {check} fails",
-    )
+    return term(code, f"found that the check {check} fails", check=check)
 
 
 def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
@@ -216,11 +206,8 @@ def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) ->
         crossing = next((entry for entry in crossings if short(entry.origin) == beginning), None)
         if inside or crossing is None:
             return inside or beginning or "something"
-        return (
-            f"data that {version.member} has carried"
-            if crossing.vouched
-            else f"internal data of {version.member}"
-        )
+        writer = version.member
+        return f"data that {writer} has carried" if crossing.vouched else f"internal data of {writer}"
     body = source.body
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 

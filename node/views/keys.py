@@ -38,11 +38,8 @@ class KeyHolders:
         new: KeyHolder = {"who": who, "role": role, "worker": worker, "versions": 0, "first": at, "last": at}
         holder, held = self._rows.setdefault((who, role, worker), (new, set()))
         held.update(versions)
-        holder["versions"], holder["first"], holder["last"] = (
-            len(held),
-            min(holder["first"], at),
-            max(holder["last"], at),
-        )
+        holder["versions"] = len(held)
+        holder["first"], holder["last"] = min(holder["first"], at), max(holder["last"], at)
 
     def listed(self) -> list[KeyHolder]:
         """The holders, the last first."""

@@ -24,6 +24,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
+from comity.node.facts.assets import ADOPTION
 from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.revocations import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
@@ -124,11 +125,8 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
             continue
         versions.append(version)
         read = dict.fromkeys(version.body.inputs, cores[wanted])
-        read |= {
-            i: holder
-            for behind in _crossed_records(cores[wanted], version).values()
-            for i, holder in behind.items()
-        }
+        for behind in _crossed_records(cores[wanted], version).values():
+            read |= behind
         queue += [source for source in read if source not in cores]
         cores |= read
     nearest = Listed(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
@@ -178,16 +176,12 @@ def version_row(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Made
     if intent is not None:
         known["requester"], run = intent.body.requester, intent.body.run
         known["run"], known["step"] = run.run, run.step
-        known["adopted"] = (run.orchestrator, run.step) == ("comity", "adopt")
+        known["adopted"] = (run.orchestrator, run.step) == ADOPTION
         known["marks"] = marks_of(core, intent, version)
         if crossings := _crossings(core, intent.body, version):
             known["crossings"] = crossings
     for record in holdings.about(version.id):
-        if (
-            isinstance(record.body, Observation)
-            and record.body.claim == FOREIGN
-            and record.member == version.member
-        ):
+        if is_a(record, Observation) and record.body.claim == FOREIGN and record.member == version.member:
             old = {name: str(value) for name, value in record.body.parameters.items()}
             known["foreign"] = {
                 "coalition": old.get("coalition", ""),
@@ -237,10 +231,9 @@ def vouched_under(
 
 
 def _crossings(core: CoalitionCore, intent: Intent, version: VerifiedRecord[Actuation]) -> list[CrossedData]:
-    behind, groups = (
-        _crossed_records(core, version),
-        (group for group in intent.classes if group.asset == version.body.asset),
-    )
+    behind = _crossed_records(core, version)
+    groups = (group for group in intent.classes if group.asset == version.body.asset)
+    states = {crossing.origin: crossing.state for group in groups for crossing in group.crossings}
     return [
         {
             "origin": origin.hex(),
@@ -248,9 +241,7 @@ def _crossings(core: CoalitionCore, intent: Intent, version: VerifiedRecord[Actu
             "data_classes": list(state.data_classes),
             "actuations": [source.hex() for source in behind.get(origin, ())],
         }
-        for origin, state in {
-            crossing.origin: crossing.state for group in groups for crossing in group.crossings
-        }.items()
+        for origin, state in states.items()
     ]
 
 

@@ -95,12 +95,9 @@ def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
         epoch, member = other.holdings.epoch, other.identity.member
         if member not in epoch.members:
             reason = f"{member} is no member of its epoch {epoch.number}"
-            waits = (
-                ". Steps that it covers are refused until you confirm that"
-                if coalitions.has_dismissed(other)
-                else ""
-            )
-            rows.append((other.name, other.coalition.hex(), reason + waits))
+            if coalitions.has_dismissed(other):
+                reason += ". Steps that it covers are refused until you confirm that"
+            rows.append((other.name, other.coalition.hex(), reason))
         elif (ends := certificate_end(other)) is not None and ends <= other.clock.now():
             rows.append((other.name, other.coalition.hex(), _own_node_problem(other, {}).sentence))
     return [{"name": name, "coalition": coalition, "problem": problem} for name, coalition, problem in rows]

@@ -21,7 +21,7 @@ from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
-from comity.node.facts.approvers import approvals_shown, classes_held
+from comity.node.facts.approvers import approval_row, approvals_of, classes_held
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.declined_approvals import classes_wanted, declined, partner_told
 from comity.node.facts.intent_status import (
@@ -52,7 +52,7 @@ from comity.node.views.paging import LISTED_MAX, newest_stored
 from comity.protocol.bodies.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.bodies.governance import AssetRule, Credential, NodeCertificate, Policy
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.body_decoding import B, decode_body
+from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
@@ -205,7 +205,6 @@ def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coa
     """
     epoch = core.holdings.epoch
     governance = core.holdings.governance()
-    certificates = core.holdings.every(NodeCertificate)
     return {
         "name": epoch.body.coalition_name,
         "coalition": core.coalition.hex(),
@@ -221,7 +220,7 @@ def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coa
                 "member": member.id,
                 "namespaces": list(member.namespaces),
                 "keys": [plain(key) for key in member.keys],
-                "nodes": _nodes(core, certificates, member.id, addresses),
+                "nodes": _nodes(core, member.id, addresses),
             }
             for member in epoch.members.values()
         ],
@@ -232,14 +231,9 @@ def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coa
     }
 
 
-def _nodes(
-    core: CoalitionCore,
-    certificates: list[VerifiedRecord[NodeCertificate]],
-    member: str,
-    addresses: dict[str, tuple[str, ...]],
-) -> list[CertifiedNode]:
+def _nodes(core: CoalitionCore, member: str, addresses: dict[str, tuple[str, ...]]) -> list[CertifiedNode]:
     nodes: dict[str, tuple[int, CertifiedNode]] = {}
-    for record in certificates:
+    for record in core.holdings.every(NodeCertificate):
         body = record.body
         if record.member != member:
             continue
@@ -379,7 +373,15 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
     Raises:
         Refused: `not_found`.
     """
-    record = _held(core, intent_id, "intent", Intent)
+    record = core.holdings.get(intent_id)
+    if not is_a(record, Intent):
+        raise not_found(
+            intent_id,
+            record.header.kind if record is not None else "",
+            "an intent",
+            f"neither this node nor a connected member holds the intent {intent_id.hex()[:16]}",
+            "`comity intent list` shows what this node holds",
+        )
     known, pursued = _voting(core, record)
     barriers = why_not_begun(core, record)
     shown: IntentDetails = {
@@ -394,7 +396,7 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
         "data_classes": data_classes_of(core, record.body, core.holdings.governance()),
         "digest": record.header.body.digest.hex(),
         "evidence": evidence_shown(core, record),
-        "approvals": approvals_shown(core, record),
+        "approvals": [approval_row(core, approval, record) for approval in approvals_of(core, record)],
         "record": _encoded(record),
         **known,
         **pursued,  # type: ignore[typeddict-item]  # the route adds `statement`
@@ -570,19 +572,6 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
         "body": body,
         "record": base64.b64encode(signed.encoded()).decode(),
     }
-
-
-def _held(core: CoalitionCore, record_id: bytes, what: str, form: type[B]) -> VerifiedRecord[B]:
-    held = core.holdings.get(record_id)
-    if not is_a(held, form):
-        raise not_found(
-            record_id,
-            held.header.kind if held is not None else "",
-            f"an {what}",
-            f"neither this node nor a connected member holds the {what} {record_id.hex()[:16]}",
-            f"`comity {what} list` shows what this node holds",
-        )
-    return held
 
 
 def _encoded(record: AnyRecord) -> str:

@@ -7,10 +7,10 @@ stored or sent. These are functions of the core, and run in its thread.
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -76,11 +76,8 @@ def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
     for text in draft.policies:
         data, policy = _body(text, Policy)
         try:
-            bundles.append(
-                CompiledPolicy(
-                    sha256(data), policy, compile_rules(policy.rules), current.edition, core.coalition
-                )
-            )
+            rules = compile_rules(policy.rules)
+            bundles.append(CompiledPolicy(sha256(data), policy, rules, current.edition, core.coalition))
         except DecodeError as exc:
             raise Refused("form_invalid", str(exc), 422) from exc
     if not bundles:
@@ -93,7 +90,7 @@ def _body(text: str, form: type[F]) -> tuple[bytes, F]:
     try:
         data = base64.b64decode(text, validate=True)
         return data, decode(data, form, BODY_BYTES_MAX)
-    except (binascii.Error, ValueError, DecodeError) as exc:
+    except (ValueError, DecodeError) as exc:
         raise Refused(
             "form_invalid", f"not the body of {with_article(form.__name__.lower())}: {exc}", 422
         ) from exc
@@ -181,18 +178,14 @@ def _try_decision(
     if isinstance(judgement, Fault):
         return UnjudgedDecision(named, judgement.code, judgement.detail)
     read = [version.body.asset for version in core.holdings.get_all(case.intent.body.inputs(), Actuation)]
+    other = partial(OtherDecision, named, decision.header.at, decision.member)
     if not any(map(draft.governs, [*read, *(group.asset for group in case.intent.body.classes)])):
         return [
-            OtherDecision(
-                named, decision.header.at, decision.member, group.asset, was.outcome.mode.value, "ungoverned"
-            )
+            other(group.asset, was.outcome.mode.value, "ungoverned")
             for group, was in zip(case.intent.body.classes, vote.body.judgements, strict=True)
         ]
     return [
-        OtherDecision(
-            named,
-            decision.header.at,
-            decision.member,
+        other(
             group.asset,
             decided=was.outcome.mode.value,
             foreseen=would.outcome.mode.value,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from comity.attestation.machines.releasing import (
     MEMBER,
@@ -21,7 +21,7 @@ from comity.node.client.governance_forms import copy_codes
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
-from comity.node.facts.approvers import credential_of
+from comity.node.facts.approvers import signer_name
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.results import approvals_of, is_copied, merged, own_slots, sharing
 from comity.node.facts.versions import with_twins
@@ -63,6 +63,21 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
     return results
 
 
+def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
+    """A row of the waiting list for something that still waits after its intent was decided. It has no needs yet."""
+    return {
+        **intent_row(core, intent),
+        # An approval of the intent would not help, so nobody is to find it here.
+        "intent": "",
+        "standing": "deferred",
+        "causes": [],
+        "needs": [],
+        "votes": {},
+        "asks": 0,
+        "goes_on_by_itself": False,
+    }
+
+
 def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     """The steps whose results partners get as soon as somebody agrees, in rows like those of waiting intents."""
     governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
@@ -77,26 +92,9 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
         asked = core.holdings.get(newest[asset].body.intent, Intent)
         if asked is None:
             continue
-        summary = intent_row(core, asked)
-        row = rows.setdefault(
-            (summary["run"], summary["step"]),
-            cast(
-                "WaitingSummary",
-                {
-                    **summary,
-                    # An approval of the intent would not help, so nobody is to find it here.
-                    "intent": "",
-                    "at": newest[asset].header.at,
-                    "standing": "deferred",
-                    "assets": [],
-                    "causes": [],
-                    "needs": [],
-                    "votes": {},
-                    "asks": 0,
-                    "goes_on_by_itself": False,
-                },
-            ),
-        )
+        summary = deferred_row(core, asked)
+        empty: WaitingSummary = {**summary, "at": newest[asset].header.at, "assets": []}
+        row = rows.setdefault((summary["run"], summary["step"]), empty)
         row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
         for need in lacked:
             row["needs"].append({**plain_term(need), "deed": ""})
@@ -108,11 +106,8 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
     asset, asked = version.body.asset, core.holdings.get(version.body.intent, Intent)
     if version.member != core.identity.member or asked is None:
         return []
-    waiting = {
-        to
-        for holder, twin in with_twins(core, version)
-        for to in recipients_waited_for(holder.holdings, twin)
-    }
+    records = with_twins(core, version)
+    waiting = {to for holder, twin in records for to in recipients_waited_for(holder.holdings, twin)}
     recipients = {to for to in waiting if not is_copied(core, version, to)}
     recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
     causes: dict[bool, list[TermForm]] = {False: [], True: []}
@@ -172,7 +167,7 @@ def _approved(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]])
             "asset": asset,
             "to": str(agreement.body.parameters[MEMBER]),
             "state": "approved",
-            "who": [getattr(credential_of(core, agreement), "subject", agreement.member)],
+            "who": [signer_name(core, agreement)],
             "until": agreement.body.not_after,
             "at": agreement.header.at,
             "data_classes": _classes(newest[asset]) if asset else [],
@@ -206,10 +201,12 @@ def _results(core: CoalitionCore) -> Iterator[ReleaseEntry]:
         if version.body.content.media_type in PADDED:
             del row["rows"]
         is_agreed = not result.reason and not result.lacks
-        for approval in approvals_of(core, version, result.to) if is_agreed else ():
-            who = [getattr(credential_of(core, approval), "subject", approval.member)]
+        approvals = approvals_of(core, version, result.to) if is_agreed else []
+        for approval in approvals:
+            who = [signer_name(core, approval)]
             yield {**row, "who": who, "until": approval.body.not_after, "record": approval.id.hex()}
-        yield from () if is_agreed and approvals_of(core, version, result.to) else [row]
+        if not approvals:
+            yield row
 
 
 def _classes(version: VerifiedRecord[Actuation]) -> list[str]:

@@ -103,12 +103,9 @@ def _everybody(core: CoalitionCore, version: VersionRecord) -> str:
 
 
 def _recipient_line(core: CoalitionCore, result: Result) -> str:
-    who, lacks = (
-        f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to,
-        result.lacks,
-    )
-    missing = [*(f"an approval in the role {words.name(role)}" for role in lacks.approvals)]
-    missing += (f"the agreement of {owner}" for owner in lacks.owners)
+    who = f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to
+    missing = [f"an approval in the role {words.name(role)}" for role in result.lacks.approvals]
+    missing += (f"the agreement of {owner}" for owner in result.lacks.owners)
     if result.state == "waiting" and not missing:
         return f"{who} gets no copy yet: {'; '.join(cause.message for cause in result.causes)}."
     return {
@@ -120,22 +117,16 @@ def _recipient_line(core: CoalitionCore, result: Result) -> str:
 
 def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
     """The duties of the step in all coalitions that have decided on the version."""
-    records = [(core, version), *core.coalitions.twins(core, version)]
+    records = with_twins(core, version)
     permits = [(e, output) for e, twin in records if (output := read_version(twin.body, e.holdings.get))]
     own = [term for _, permit in permits for term in permit.claim.obligations]
     if withheld := columns_withheld(permits, read):
         yield f"The step had to leave out {words.columns(withheld)}."
-    for obligation in (
-        e for _, twin in records if (state := twin.header.governance) for e in state.restrictions
-    ):
-        yield (
-            f"{'The' if obligation in own else 'An earlier'} step had to"
-            f" {obligation_form(obligation).message or obligation.code}."
-        )
-    codes = {
-        term.code for _, twin in records if (state := twin.header.governance) for term in state.restrictions
-    }
-    if codes & {"min_count", "min_group_rows"}:
+    terms = [term for _, twin in records if (state := twin.header.governance) for term in state.restrictions]
+    for term in terms:
+        step = "The step" if term in own else "An earlier step"
+        yield f"{step} had to {obligation_form(term).message or term.code}."
+    if any(term.code in ("min_count", "min_group_rows") for term in terms):
         yield (
             "Look for totals, in this result and in earlier copies: a total minus the figures shown can reveal a small"
             " count that was left out. Comity does not check that."

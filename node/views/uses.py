@@ -21,15 +21,16 @@ from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import key_of
-from comity.node.facts.approvers import credential_of
+from comity.node.facts.approvers import signer_name
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.audit_mode_outcomes import seen_in
 from comity.node.facts.record_lookup import target_of
+from comity.node.facts.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
 from comity.node.views.keys import KeyHolders
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Transition, Vote
+from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition, Vote
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.limits import INT_MAX
@@ -153,16 +154,9 @@ def _approvers(core: CoalitionCore, version: bytes, copy: Observation) -> list[s
     """The people whose approvals of a version the record of its copy names."""
     named = approvals_named(copy)
     record = core.holdings.get(version, Actuation) if named else None
-    records = [(core, record), *core.coalitions.twins(core, record)] if record is not None else []
-    approvals = (
-        (c, approval)
-        for c, twin in records
-        for approval in c.holdings.about(twin.id)
-        if approval.id.hex() in named
-    )
-    return sorted(
-        {getattr(credential_of(c, approval), "subject", approval.member) for c, approval in approvals}
-    )
+    records = with_twins(core, record) if record is not None else []
+    about = ((holder, answer) for holder, twin in records for answer in holder.holdings.about(twin.id))
+    return sorted({signer_name(holder, answer) for holder, answer in about if answer.id.hex() in named})
 
 
 def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
@@ -172,7 +166,7 @@ def _looks(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str]]:
             row.read(Observation) if (row.kind, row.member) == ("observation", core.identity.member) else None
         )
         if body is not None and body.claim == LOOKED and (look := core.holdings.get(row.id)) is not None:
-            yield row.at, getattr(credential_of(core, look), "subject", row.member)
+            yield row.at, signer_name(core, look)
 
 
 # Uses
@@ -217,11 +211,7 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(tally.looks) - LISTED_MAX),
         "keys": tally.keys.listed(),
-        "unknown": [
-            *_unrecorded(core, named.asset, period),
-            *tally.unknown(copies),
-            *_crossing_note(core),
-        ],
+        "unknown": [*_unrecorded(core, named.asset, period), *tally.unknown(copies), *_crossing_note(core)],
     }
 
 
@@ -256,9 +246,10 @@ class _UsesCollector:
             return
         self._versions.add(row.id)
         self._unbound += body.content.bound_by == "nothing"
-        if self._named.has([row.id]):
-            self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
-        for at, member, copy in _copies(self._core, row.id) if self._named.has([row.id]) else ():
+        if not self._named.has([row.id]):
+            return
+        self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
+        for at, member, copy in _copies(self._core, row.id):
             if at in self._period:
                 self.copies.append(
                     {
@@ -270,7 +261,7 @@ class _UsesCollector:
                         "approved_by": _approvers(self._core, row.id, copy),
                     }
                 )
-        for at, who in _looks(self._core, row.id) if self._named.has([row.id]) else ():
+        for at, who in _looks(self._core, row.id):
             if at in self._period:
                 self.looks.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
@@ -309,7 +300,7 @@ class _UsesCollector:
             asked = row.read(Intent)
             if asked is not None and may_have_run(self._core, row):
                 for group in asked.classes:
-                    if not _inputs(group).isdisjoint(wanted):
+                    if not group.all_inputs().isdisjoint(wanted):
                         self._count(
                             row, row.id, asked.credential, asked.purpose, group.asset, without_result=1
                         )
@@ -370,18 +361,12 @@ class _UsesCollector:
                 f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that"
                 " wrote nothing are not listed."
             )
-        if (
-            self.keys.listed()
-            and self._core.holdings.epoch.writer_of(self._named.asset) != self._core.identity.member
-        ):
+        writer = self._core.holdings.epoch.writer_of(self._named.asset)
+        if self.keys.listed() and writer != self._core.identity.member:
             yield "Only the writer's node knows everybody who got a key."
         partners = sorted({_partner(row["to"]) for row in copies})
         if partners:
             yield f"Partners can also use their copies outside of governed steps: {first_of(partners)}."
-
-
-def _inputs(group: ItemClass) -> set[bytes]:
-    return {*group.inputs, *(version for item in group.items for version in item.inputs)}
 
 
 def _partner(member: str) -> str:
@@ -401,11 +386,8 @@ def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
         return any(row.kind == "start" for permit in permits for row in core.store.filed(permit))
     if "permit" in decided or "refusal" in decided:
         return "permit" in decided
-    votes = [
-        vote
-        for row in about
-        if row.kind == "vote" and row.member == core.identity.member and (vote := row.read(Vote))
-    ]
+    own_votes = (row for row in about if row.kind == "vote" and row.member == core.identity.member)
+    votes = filter(None, (row.read(Vote) for row in own_votes))
     newest = max(votes, key=lambda vote: vote.t, default=None)
     return newest is not None and any(
         judgement.outcome.mode in ("execute", "restrict") for judgement in newest.judgements
@@ -437,11 +419,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
         yield from _add_all_old(old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period)
         for descendant in portion:
             if descendant.made.asset != named.asset and descendant.row.at in period:
-                _add_made(
-                    rows,
-                    descendant,
-                    (member for _, member, _ in _copies(descendant.holder, descendant.row.id)),
-                )
+                _add_made(rows, descendant)
         yield None
     yield {
         "asset": named.asset,
@@ -470,37 +448,27 @@ def _add_all_old(
 
 def _add_old(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
-    actuation = (
-        core.holdings.get(version, Actuation)
-        if out_of_date(core.holdings, version, core.clock.now())
-        else None
-    )
+    if not out_of_date(core.holdings, version, core.clock.now()):
+        return
+    actuation = core.holdings.get(version, Actuation)
     if actuation is None or actuation.header.at not in period:
         return
-    records = [
-        (core, version),
-        *((holder, twin.id) for holder, twin in core.coalitions.twins(core, actuation)),
-    ]
+    records = [(holder, twin.id) for holder, twin in with_twins(core, actuation)]
     copied = {member for holder, i in records for _, member, _ in _copies(holder, i)}
     readers = (
         (holder, row) for holder, i in records for row in holder.store.at_places(holder.store.readers([i]))
     )
     had = {row.member for holder, row in readers if row.kind != "intent" or may_have_run(holder, row)}
+    writer = actuation.member
     in_exchange, in_store = (
-        [
-            record
-            for holder, twin in records
-            for record in deletions(holder.holdings, twin, actuation.member, place)
-        ]
+        [record for holder, twin in records for record in deletions(holder.holdings, twin, writer, place)]
         for place in (EXCHANGE, STORE)
     )
     # A restored node also looks for copies that it may have forgotten, and signs that it found none.
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
     asset, none = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
-    entry = rows.setdefault(
-        asset, cast("OutOfDate", {"asset": asset, "member": actuation.member, "had": [], **none})
-    )
-    entry["had"] = sorted({*entry["had"], actuation.member, *copied, *had})
+    entry = rows.setdefault(asset, cast("OutOfDate", {"asset": asset, "member": writer, "had": [], **none}))
+    entry["had"] = sorted({*entry["had"], writer, *copied, *had})
     entry["versions"] += 1
     entry["copied"] += was_copied
     entry["copies_deleted"] += was_copied and bool(in_exchange)
@@ -564,7 +532,8 @@ def _used_as(core: CoalitionCore, version: bytes, asset: str) -> Iterator[tuple[
         yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
 
 
-def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant, copied: Iterable[str]) -> None:
+def _add_made(rows: dict[str, MadeFrom], descendant: _Descendant) -> None:
+    copied = [member for _, member, _ in _copies(descendant.holder, descendant.row.id)]
     asset = descendant.made.asset
     entry = rows.get(asset)
     if entry is None:
@@ -598,9 +567,8 @@ def _copies_note(rows: Iterable[MadeFrom]) -> Iterator[str]:
 def _crossing_note(core: CoalitionCore) -> Iterator[str]:
     """A sentence about the coalitions that this organization has let its data enter, and whose records it lacks."""
     own = (record.body for record in core.holdings.every(Transition) if record.member == core.identity.member)
-    others = {body.to for body in own if body.type == "cross"} - {
-        other.coalition for other in core.coalitions
-    }
+    others = {body.to for body in own if body.type == "cross"}
+    others -= {other.coalition for other in core.coalitions}
     if names := sorted(short(coalition) for coalition in others if coalition is not None):
         yield (
             f"You have agreed that data cross into other coalitions: {first_of(names)}. Uses, results and copies"
@@ -614,15 +582,8 @@ def _crossing_note(core: CoalitionCore) -> Iterator[str]:
 def _audit_readers(core: CoalitionCore, asset: str, period: Period) -> list[str]:
     """The assets that steps under observation made from an asset."""
     rows = ((row, seen_in(row)) for row in core.store.observations() if row.asset)
-    return sorted(
-        {
-            row.asset
-            for row, seen in rows
-            if row.updated >= period.since
-            and seen.since < period.before
-            and asset in (*seen.inputs, *seen.read)
-        }
-    )
+    within = ((row, seen) for row, seen in rows if row.updated >= period.since and seen.since < period.before)
+    return sorted({row.asset for row, seen in within if asset in (*seen.inputs, *seen.read)})
 
 
 def _unrecorded(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:

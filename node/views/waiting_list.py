@@ -25,7 +25,7 @@ from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.views.node_state import intent_row
 from comity.node.views.paging import LISTED_MAX
-from comity.node.views.releases import copies_waiting, waiting_results
+from comity.node.views.releases import copies_waiting, deferred_row, waiting_results
 from comity.protocol.bodies.execution import Actuation, Attestation, Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Mode, Need, union
@@ -101,23 +101,14 @@ def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
         if not left:
             core.asked_of_people.forget(asked)
             continue
-        row, named = intent_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
+        row, named = deferred_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
         needs = (term for asset, need in named for term in needs_told(core, asked, [need], asset=asset))
-        entry: dict[str, Any] = {
-            **row,
-            "intent": "",
-            "standing": "deferred",
-            "assets": [output for output in row["assets"] if output["asset"] in left],
-            "causes": [],
-            "needs": [
-                {**_need_row(core, need, asked), "message": f"{need.message}, then run the step again"}
-                for need in needs
-            ],
-            "votes": {},
-            "asks": 0,
-            "goes_on_by_itself": False,
-        }
-        yield cast("WaitingSummary", entry)
+        row["assets"] = [output for output in row["assets"] if output["asset"] in left]
+        row["needs"] = [
+            {**_need_row(core, need, asked), "message": f"{need.message}, then run the step again"}
+            for need in needs
+        ]
+        yield row
 
 
 def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
@@ -145,18 +136,12 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                     text = f"the answer to a question of {whom} needs an approval in the role {name}{more}"
                     about["question"] = asked.body.code.digest.hex()
                 term = TermForm("copy_not_approved", dict(about), message=text)
-                needs.append(
-                    {
-                        **plain_term(term),
-                        "deed": f"comity release show {version} --key KEY --credential CREDENTIAL",
-                    }
-                )
+                deed = f"comity release show {version} --key KEY --credential CREDENTIAL"
+                needs.append({**plain_term(term), "deed": deed})
             yield {
-                **intent_row(core, asked),
-                "intent": "",
+                **deferred_row(core, asked),
                 "version": version,
                 "at": record.header.at,
-                "standing": "deferred",
                 "assets": [
                     {
                         "asset": asset,
@@ -165,11 +150,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
                         "generations": [slot.generation],
                     }
                 ],
-                "causes": [],
                 "needs": needs,
-                "votes": {},
-                "asks": 0,
-                "goes_on_by_itself": False,
             }
 
 
@@ -263,12 +244,8 @@ def _is_for_people(
         return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:
         return need.parameters["member"] == own
-    held = (
-        record
-        for record in core.holdings.every(Credential)
-        if record.member == own and "approve" in record.body.actions
-    )
-    return any(review_helps(core, intent, record.id) for record in held)
+    held = (record for record in core.holdings.every(Credential) if record.member == own)
+    return any(review_helps(core, intent, record.id) for record in held if "approve" in record.body.actions)
 
 
 def _may_issue(core: CoalitionCore, authority_class: str) -> bool:

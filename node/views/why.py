@@ -79,7 +79,7 @@ if TYPE_CHECKING:
         WorkRecord,
         WrittenVersion,
     )
-    from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
+    from comity.node.client.version_answers import AuthorityMark
 
 INTENTS_MAX: Final = 50
 """The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""
@@ -156,16 +156,17 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         # People read a run from its first step on.
         intents.reverse()
     newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
+    latest = core.holdings.get(asked.made.actuation, Actuation) if asked.made is not None else newest
     unvouched = core.carried.causes_for(core, [newest]) if newest is not None else ()
     return {
         "what": asked.kind,
         "name": asked.name,
         "partition": asked.partition,
         "column": asked.column,
-        "column_stored": _is_column_stored(core, asked),
+        "column_stored": _is_column_stored(newest, asked.column),
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
-        "wrong": _wrong_details(core, asked.made or asked.head),
+        "wrong": wrong_version(core, latest) if latest is not None else None,
         "marks": _marks(core, newest),
         "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
         "unvouched": [plain_term(cause_form(cause)) for cause in unvouched],
@@ -181,17 +182,11 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
     }
 
 
-def _is_column_stored(core: CoalitionCore, asked: WhySubject) -> bool | None:
-    """Whether the record of the newest version names the column; None if it names no columns."""
-    version = (
-        core.holdings.get(asked.head.actuation, Actuation)
-        if asked.head is not None and asked.column
-        else None
-    )
-    keys = (
-        {column_key(name) for name in version.body.content.columns} if version is not None else set[bytes]()
-    )
-    return column_key(column_spelled(asked.column)) in keys if keys else None
+def _is_column_stored(version: VerifiedRecord[Actuation] | None, column: str) -> bool | None:
+    """Whether the record of a version names a column; None if it names no columns, or if no column is asked about."""
+    if version is None or not column or not version.body.content.columns:
+        return None
+    return column_key(column_spelled(column)) in map(column_key, version.body.content.columns)
 
 
 def _is_known_elsewhere(core: CoalitionCore, asked: WhySubject) -> bool:
@@ -237,12 +232,6 @@ def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefus
         return [*failures, *of_store, *held]
     runs = {asked.name} if asked.kind == "run" else {intent.body.run.run for intent in asked.intents}
     return _refusals_of(core, lambda form: form.run in runs)
-
-
-def _wrong_details(core: CoalitionCore, head: Head | None) -> WrongVersionDetails | None:
-    """Why the version that was made last is wrong; None if it is not."""
-    version = core.holdings.get(head.actuation, Actuation) if head is not None else None
-    return wrong_version(core, version) if version is not None else None
 
 
 def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
@@ -382,8 +371,8 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
     # If no version counts, the answer is about the one that was made last.
     of_slot = [slot for slot in last if head is None or slot.partition == head.partition]
     latest = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
-    records = (core.holdings.get(slot.actuation, Actuation) for slot in (head, latest) if slot is not None)
-    behind = [record.body.intent for record in records if record is not None]
+    ids = (slot.actuation for slot in (head, latest) if slot is not None)
+    behind = [version.body.intent for version in core.holdings.get_all(ids, Actuation)]
     intents = {*asking, *behind}
     return WhySubject("asset", asset, _sorted_intents(core, intents), partition, head, latest)
 
