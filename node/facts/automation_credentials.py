@@ -50,7 +50,9 @@ def realm_under(credential: Credential) -> str:
 
 def automation_in(core: CoalitionCore, preview: str) -> bytes | None:
     """The newest credential for automation that gives rights in this preview alone, and none in production."""
-    return _pick(core, (held for held in _automations(core).records if realm_under(held.body) == preview))
+    return _newest_in_force(
+        core, (held for held in _automations(core).records if realm_under(held.body) == preview)
+    )
 
 
 def _own_automation(core: CoalitionCore) -> bytes | None:
@@ -60,7 +62,7 @@ def _own_automation(core: CoalitionCore) -> bytes | None:
     into a preview, even after the one for production has ended.
     """
     automations = _automations(core)
-    return _pick(core, automations.for_production or automations.records)
+    return _newest_in_force(core, automations.for_production or automations.records)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +102,7 @@ def _automations(core: CoalitionCore) -> _Automations:
     return known
 
 
-def _pick(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
+def _newest_in_force(core: CoalitionCore, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
     now, revoked = core.clock.now(), _automations(core).revoked
     governance = core.holdings.governance()

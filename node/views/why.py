@@ -156,7 +156,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         # People read a run from its first step on.
         intents.reverse()
     newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
-    latest = core.holdings.get(asked.made.actuation, Actuation) if asked.made is not None else newest
+    last_made = core.holdings.get(asked.made.actuation, Actuation) if asked.made is not None else newest
     unvouched = core.carried.causes_for(core, [newest]) if newest is not None else ()
     return {
         "what": asked.kind,
@@ -166,7 +166,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         "column_stored": _is_column_stored(newest, asked.column),
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
-        "wrong": wrong_version(core, latest) if latest is not None else None,
+        "wrong": wrong_version(core, last_made) if last_made is not None else None,
         "marks": _marks(core, newest),
         "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
         "unvouched": [plain_term(cause_form(cause)) for cause in unvouched],
