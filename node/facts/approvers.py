@@ -68,14 +68,11 @@ _STATES: Final = {
     "expired": "expired",
     "shown_something_else": "of something else",
 }
-"""The state of an approval, by the reason why it does not count. For any other reason it is `does not count`."""
+"""The state of an approval, by the reason why it does not count. An approval that counts may still not be enough."""
 
 
 def held_by(core: CoalitionCore, public: str) -> Json:
     """The credentials that name a public key, this organization's first, then the newest, each with its state.
-
-    Args:
-        public: an Ed25519 key of 64 hex digits.
 
     Raises:
         Refused: `form_invalid`.
@@ -99,7 +96,7 @@ def held_by(core: CoalitionCore, public: str) -> Json:
 
 
 def key_of(public: str) -> PublicKey:
-    """The public key that the page names in hex digits.
+    """The Ed25519 key that the page names in 64 hex digits.
 
     Raises:
         Refused: `form_invalid`.
@@ -299,6 +296,7 @@ def why_not_counted(
 ) -> Cause | str:
     """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
 
+    An approval is also `withdrawn` if a credential in the approver's chain was revoked or suspended.
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
     body = record.body
@@ -325,7 +323,6 @@ def _not_counted_sentence(why: Cause | str) -> str:
 def approval_row(
     core: CoalitionCore, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
 ) -> ApprovalSummary:
-    """One approval in short."""
     why = why_not_counted(core, record, intent)
     return {
         "approval": record.id.hex(),

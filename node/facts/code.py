@@ -290,7 +290,6 @@ class Code:
 
 
 def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
-    """The code of each output of an intent."""
     sources = {group.asset: group.source for group in intent.body.classes}
     return [Code(core, asset, source, intent).shown() for asset, source in sources.items()]
 

@@ -115,11 +115,7 @@ def partner_view(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentV
 
 
 def inputs_shown(core: CoalitionCore, intent: Intent, most: int | None = None) -> dict[str, IntentInput]:
-    """The inputs of an intent by the ids of their actuations: what each is, who owns it, how it is classed.
-
-    Args:
-        most: inputs that are looked up, the first by their ids; all by default.
-    """
+    """The inputs of an intent by the ids of their actuations: all, or the first `most` in the order of the ids."""
     return {record_id.hex(): _input_shown(core, record_id) for record_id in sorted(intent.inputs())[:most]}
 
 
@@ -151,11 +147,7 @@ def governance_at(core: CoalitionCore, t: int) -> Governance | None:
 def governance_of(
     core: CoalitionCore, intent: VerifiedRecord[Intent], decision: Decision | None = None
 ) -> Governance | None:
-    """The governance by which an intent was decided, or else the one under which it was signed.
-
-    Args:
-        decision: one of its decisions; by default the newest.
-    """
+    """The governance of an intent's `decision`, by default its newest; else the one under which it was signed."""
     decided = decision or newest_decision(core, intent)
     epoch = core.holdings.epochs.get(decided.body.epoch) if decided is not None else None
     return _governance_in(core, epoch) if epoch is not None else governance_at(core, intent.header.at)
@@ -186,7 +178,10 @@ def _classes_of_inputs(core: CoalitionCore, group: ItemClass) -> set[str]:
 
 
 def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool) -> bool:
-    """Whether two intents of a run exclude each other. With the same code, a run may also ask for a part of a step."""
+    """Whether two intents of a run exclude each other: in one realm, they have equal slots.
+
+    If the code differs, one common slot is enough. With the same code, a run may also ask for a part of a step.
+    """
 
     def slots(intent: Intent) -> set[tuple[str, str, int]]:
         items = ((group.asset, item) for group in intent.classes for item in group.items)

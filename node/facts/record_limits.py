@@ -50,7 +50,7 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
 
 
 def in_words(excess: Excess) -> str:
-    """The parts of an intent or a policy that can be too many or too long."""
+    """Say which limit an intent or a policy exceeds."""
     return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
 
 

@@ -101,7 +101,7 @@ def versions_in(core: CoalitionCore, head: Head) -> Iterator[VersionRecord]:
 
 
 def _slot_versions(core: CoalitionCore, version: VersionRecord) -> Iterator[VersionRecord]:
-    """The versions of the slot of one, the newest first."""
+    """All versions of the same asset, partition and realm, the newest first."""
     body = version.body
     heads = core.store.heads(
         filed_as(body.asset, version.header.realm), body.partition, coalition=core.coalition
@@ -112,7 +112,7 @@ def _slot_versions(core: CoalitionCore, version: VersionRecord) -> Iterator[Vers
 
 
 def last_copied(core: CoalitionCore, version: VersionRecord, to: str) -> VersionRecord | None:
-    """The newest version in the slot of one that was copied, and that was not rolled back."""
+    """The newest version of the same asset and partition that was copied to a recipient, and not rolled back."""
     copied = (other for other in _slot_versions(core, version) if is_copied(core, other, to))
     return next((other for other in copied if "rolled_back" not in taken_back(core.holdings, other)), None)
 

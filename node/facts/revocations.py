@@ -48,9 +48,7 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
 
     The authority consists of the credentials of the intent and the certificates of the keys.
     The next decision on the version's use is made with knowledge of the marks. An input that was found wrong has a
-    row of the kind `observation`.
-
-    Returns rows of `record`, `kind`, `of`, `of_kind`, `at`, `compromised_since` (0 if it is not said) and `message`.
+    row of the kind `observation`. `compromised_since` is 0 if the revocation names no such time.
     """
     holdings = core.holdings
     wanted: list[bytes | None] = [intent.body.credential, *(record.authority for record in (intent, *signed))]
@@ -130,7 +128,6 @@ def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
 def _target(
     core: CoalitionCore, record: AnyRecord, subject: bytes, target: AnyRecord | None
 ) -> RevokedRecord:
-    """One record that a revocation names, and whether the revocation counts for it."""
     if target is None:
         return {"record": subject.hex(), "kind": "", "subject": "", "counts": False}
     links = credentials_above([target], core.holdings.get)
@@ -147,11 +144,7 @@ def _target(
 def credential_state(
     core: CoalitionCore, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
-    """The state of a credential.
-
-    Args:
-        replaced: as `replaced_since` returns it.
-    """
+    """The state of a credential. `replaced` comes from `replaced_since`, and counts only if nothing has ended it."""
     since = replaced.get(record.id, 0)
     since = since if since <= now else 0
     state = _why_ended(core, record, now)

@@ -53,7 +53,7 @@ def is_sealed(core: CoalitionCore, made: VersionRecord) -> bool:
 
 
 def with_same_bytes(core: CoalitionCore, version: VersionRecord) -> list[VersionRecord]:
-    """The other versions of a slot whose records have the digest of one."""
+    """The other versions of a partition and realm with the same digest, among the `KEYS_MAX` nearest generations."""
     body, slot = version.body, (version.member, version.body.asset, version.body.partition)
     near = range(max(0, body.generation - KEYS_MAX // 2), body.generation + KEYS_MAX // 2)
     ids = (other for number in near for other in sorted(core.holdings.promoted_in((*slot, number))))

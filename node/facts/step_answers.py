@@ -138,7 +138,7 @@ def answer(
 
 
 def _to_former_member(core: CoalitionCore, common: dict[str, Any]) -> StepAnswer:
-    """Votes and reasons of before have no meaning any more."""
+    """Defer until the organization is a member again. Earlier votes and causes are left out."""
     own = core.identity.member
     causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
     needs = [need_form(Need("membership", parameters={"member": own}))]

@@ -53,7 +53,7 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
-    """Refuse an approval, a ticket or a delegation under such a credential. Anybody may still object.
+    """Refuse an approval, a ticket or a delegation under a credential that is set aside. Anybody may still object.
 
     Raises:
         Refused: as `require_confirmed`.

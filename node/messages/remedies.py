@@ -25,7 +25,6 @@ def completed(
 
     Args:
         commands: commands with placeholders in capitals, as on a code's page.
-        parameters: the parameters of the cause or the need.
         asked: the view of the intent that has the cause or the need; None if there is none.
     """
     known = _placeholder_values(parameters, asked or {})

@@ -36,11 +36,7 @@ def need_form(need: Need) -> TermForm:
 
 
 def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
-    """A cause for people and programs.
-
-    Args:
-        sentences: what rules of the policy say to people, by their ids (`Governance.sentences`).
-    """
+    """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
     parameters = dict(cause.parameters)
     sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
     sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
@@ -89,7 +85,6 @@ def cause_of(term: TermForm) -> Cause:
 
 
 def governance_form(state: GovernanceState) -> GovernanceForm:
-    """The governance state of data, as the API has it."""
     return GovernanceForm(
         tier=state.tier,
         realm=state.realm,

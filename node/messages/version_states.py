@@ -16,5 +16,4 @@ NOT_REACHED: Final = (
 
 
 def version_state(name: str) -> str:
-    """Return a state for people."""
     return _WORDS.get(name, name)

@@ -117,7 +117,6 @@ def _is_wanted(
 
 
 def _people(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[str]:
-    """The requester of an intent, and those who approved it."""
     yield intent.body.requester
     for approval in approvals_of(core, intent):
         credential = credential_of(core, approval)

@@ -276,7 +276,6 @@ def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
 
 
 def _class_has_holder(core: CoalitionCore, name: str) -> bool:
-    """Whether somebody has a credential in force with an authority class."""
     now = core.clock.now()
     held = (r.body for r in core.holdings.every(Credential))
     return any(name in body.classes and body.not_before <= now < body.not_after for body in held)

@@ -142,5 +142,4 @@ def _look(
 
 
 def statements_listed(core: CoalitionCore) -> list[CodeStatement]:
-    """The newest statements about code."""
     return [statement_row(core, record) for record in statements_for(core, "", STATEMENTS_LISTED_MAX)]

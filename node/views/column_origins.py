@@ -94,7 +94,6 @@ def _input_labels(
     output: PermittedClass,
     column: str,
 ) -> set[Label]:
-    """The classes of the columns that a column is made from."""
     if governance.edition < Edition.THIRD:
         return set()
     states = [

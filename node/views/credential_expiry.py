@@ -38,7 +38,7 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
 
 
 def _needs_notice(body: Credential, now: int) -> bool:
-    """Whether anybody has to know of the end yet. For a short-lived credential this begins late."""
+    """True if a credential lives eight weeks or more; or at least a week, and is in the last quarter of its life."""
     life = body.not_after - body.not_before
     return life >= MADE_TO_END_S and (
         life >= NOTICE_PART * NOTICE_S or body.not_after - now <= life // NOTICE_PART

@@ -71,6 +71,5 @@ def _read(core: CoalitionCore, ids: Iterable[bytes]) -> Iterator[SignedRecord]:
 
 
 def _is_owner(member: str, version: SignedRecord) -> bool:
-    """Whether a member is an owner of the data in a version."""
     state = version.header.governance
     return state is not None and member in state.owners

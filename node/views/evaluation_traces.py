@@ -158,11 +158,7 @@ def missing_behind(core: CoalitionCore, vote: VoteRecord) -> tuple[bytes, ...]:
 
 
 def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
-    """The working of votes that rest on the same records: judged again, and compared with each vote.
-
-    Args:
-        votes: the ids of one group of a `Round`.
-    """
+    """The working of one group of a `Round`: judged again, and compared with each vote."""
     signed = core.holdings.get_all(votes, Vote)
     first = signed[0]
     shown: VoteWorking = {
@@ -227,7 +223,6 @@ def case_behind(core: CoalitionCore, vote: VoteRecord) -> Case | None:
 
 
 def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWorking:
-    """Everything that a judgement rested on, and its results."""
     adverse = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
     counted = {i: r for i, r in {**case.relied, **adverse.added}.items() if i not in adverse.struck}
     # The same case without adverse records.
@@ -253,11 +248,10 @@ def _working(core: CoalitionCore, case: Case, judged: Judgement) -> ComputedWork
     }
 
 
-# By whose authority, on which evidence, with whose approval, against whose word
+# Authority, evidence, approvals and adverse records
 
 
 def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: AdverseEffects) -> WorkingAuthority:
-    """The requester, its chain of credentials, and the launch ticket."""
     governance, t = case.governance, case.ask.body.t
     chain = read_chain(case.intent.body.credential, counted, governance.epoch, governance.taxonomy, t)
     asked = ticket_for(case.intent, chain, counted, t) if isinstance(chain, Chain) else None
@@ -292,7 +286,6 @@ def _ticket(ticket: VerifiedRecord[LaunchTicket]) -> UsedTicket:
 
 
 def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence:
-    """The measurements of the process that does the work, and their appraisal."""
     appraisal, spliced = appraise(
         case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
     )
@@ -338,7 +331,6 @@ def _approvals(case: Case, counted: Mapping[bytes, AnyRecord]) -> list[WorkingAp
 
 
 def _adverse(case: Case, adverse: AdverseEffects) -> WorkingAdverse:
-    """The adverse records, and the records that do not count because of them."""
     held = {record.id: record for record in case.candidates}
     return {
         "records": [
@@ -376,11 +368,7 @@ def _class(
     working: ClassWorking,
     before: ClassWorking | None,
 ) -> JudgedClass:
-    """How one class was judged.
-
-    Args:
-        before: the same without adverse records, if there are any. The weight in the answer is then this one's.
-    """
+    """`before` is the working without adverse records, if there are any. The answer then has its weight."""
     compared: JudgementWithoutAdverse = {}
     if before is not None:
         compared = {"without_adverse": _outcome(before.judgement.outcome, group)}
@@ -429,7 +417,6 @@ def _policy(
     working: BundleWorking,
     group: ItemClass,
 ) -> AppliedPolicy:
-    """The outcome of one policy, with the rules that applied."""
     owners = (r for r in counted.values() if r.header.kind == "owner_policy")
     owner = next((r for r in owners if r.header.body.digest == working.bundle), None)
     of_epoch = any(bundle.digest == working.bundle for bundle in case.governance.bundles)

@@ -148,7 +148,6 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetail
 
 
 def _replacement(core: CoalitionCore, version: VersionRecord) -> StandingVersion | None:
-    """The version that is used instead; None if there is none."""
     body = version.body
     for head in standing_heads(core, body.asset, body.partition, version.header.realm):
         if head.actuation != version.id and not _is_barred(core, head.actuation):
@@ -165,7 +164,6 @@ def _is_barred(core: CoalitionCore, version: bytes) -> bool:
 
 
 def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionReport) -> TermForm:
-    """One report as a sentence."""
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
 

@@ -101,10 +101,7 @@ def missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
 
 
 def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) -> Lineage:
-    """The versions that a target was made from, the nearest first.
-
-    Args:
-        choose: returns the page of versions that a reader wants. Without it, these are the nearest.
+    """The versions that a target was made from: the nearest first, or the page that `choose` selects.
 
     Raises:
         Refused: `not_found`: this node holds no such actuation.
@@ -274,7 +271,6 @@ def _code_of(cause: TermForm) -> str:
 
 
 def _permitted_as(holdings: Holdings, version: Actuation) -> PermittedAs:
-    """How the permit allowed a version: its mode, the columns that it withholds, and its obligations."""
     permitted = read_version(version, holdings.get)
     if permitted is None:
         return {}

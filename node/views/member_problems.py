@@ -37,7 +37,7 @@ PROOFS_SHOWN_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class MemberProblem:
-    """Attributes: cure: a command that helps here, or that the other member needs; empty if there is none."""
+    """`cure` is a command that helps here, or that the other member needs; empty if there is none."""
 
     sentence: str = ""
     cure: str = ""
@@ -104,6 +104,7 @@ def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
 
 
 def _dropped_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
+    """A problem if dropped keys signed all of a member's certificates in force; else `_second_node_problem`."""
     certificates = [r for r in certificates_in_force(core.holdings, core.clock.now()) if r.member == member]
     if not certificates or any(is_rooted(record, core.holdings) for record in certificates):
         return _second_node_problem(core, member)
@@ -188,7 +189,6 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
 
 
 def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | None:
-    """The problem with a member's certificates; None if one is in force."""
     now = core.clock.now()
     if any(record.member == member for record in certificates_in_force(core.holdings, now)):
         return None

@@ -99,10 +99,7 @@ def status(
 ) -> NodeStatus:
     """The state of the node: its connections, whether a decision is possible, and what waits.
 
-    Args:
-        connected: members with a connected node.
-        addresses: the addresses on which this node listens.
-        seen: node name to whether it is connected, and since when.
+    `connected` has members, `seen` is by node name, and `addresses` are those on which this node listens.
     """
     epoch, me = core.holdings.epoch, core.identity
     reachable = (connected | {me.member}) & set(epoch.members)
@@ -198,11 +195,7 @@ def _waiting_first(core: CoalitionCore) -> list[WaitingBrief]:
 
 
 def coalition(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> Coalition:
-    """The members, the rules, and how many faults the coalition tolerates.
-
-    Args:
-        addresses: node name to its known addresses.
-    """
+    """The members, the rules, and how many faults the coalition tolerates. `addresses` are by node name."""
     epoch = core.holdings.epoch
     governance = core.holdings.governance()
     return {
@@ -295,7 +288,7 @@ def governed(core: CoalitionCore) -> dict[str, Any] | None:
 
 
 def governed_form(core: CoalitionCore) -> GovernedForm:
-    """The same for workers, who cannot read the home, with the assets under observation.
+    """`governed` for workers, who cannot read the home, with the assets under observation.
 
     Raises:
         Refused: `governance_missing`.
@@ -334,7 +327,6 @@ def credentials(core: CoalitionCore) -> list[CredentialEntry]:
 
 
 def intent_row(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSummary:
-    """One intent in short."""
     body = record.body
     is_own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
     vote = None if is_own else own_vote(core, record.id)
@@ -355,7 +347,6 @@ def intent_row(core: CoalitionCore, record: VerifiedRecord[Intent]) -> IntentSum
 
 
 def _slots(body: Intent) -> list[RequestedAsset]:
-    """The assets that an intent would make."""
     return [
         {
             "asset": group.asset,

@@ -111,15 +111,11 @@ class Filter:
 
     @property
     def limit(self) -> int:
-        """The most entries of the page."""
         return self.wanted.limit or LISTED_MAX
 
     @classmethod
     def of(cls, core: CoalitionCore, wanted: Selection, outcomes: Sequence[str] = ()) -> Filter:
-        """Read a selection.
-
-        Args:
-            outcomes: the outcomes and states that entries of the list can have.
+        """Read a selection for a list whose entries can have these `outcomes` or states.
 
         Raises:
             Refused: `form_invalid`.

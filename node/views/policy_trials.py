@@ -155,11 +155,7 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
 def _try_decision(
     core: CoalitionCore, record: SignedRecord, supposed: CoalitionCore
 ) -> list[OtherDecision] | UnjudgedDecision:
-    """The outputs of a decision that would have been decided otherwise, or why it cannot be judged.
-
-    Args:
-        supposed: the core as if the draft were in force.
-    """
+    """The outputs that the draft in `supposed` would decide otherwise, or why the decision cannot be judged."""
     decision, named = core.holdings.get(record.id), record.id.hex()
     if not is_decision(decision):
         return UnjudgedDecision(named, "records_missing", "the decision does not verify any more")
@@ -258,12 +254,9 @@ def _extra_terms(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[
 
 
 def outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
-    """The assets that a governance no longer allows as they are.
+    """The own assets with a column or a copy that a governance, in force or drafted, would withhold.
 
     If an asset has many partitions, evenly spaced ones are examined.
-
-    Args:
-        governance: the governance in force, or that of a draft.
     """
     own = core.holdings.epoch.members.get(core.identity.member)
     assets: list[OutdatedAsset] = []

@@ -124,11 +124,7 @@ def _of_version(
 
 
 def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
-    """Lines on each of few assets, or on many together.
-
-    Args:
-        unknown: the sentence for data whose columns no record names.
-    """
+    """Lines on each of few assets, or on many together. `unknown` is the line for columns that no record names."""
     of_asset: defaultdict[str, list[Data]] = defaultdict(list)
     for batch in batches:
         of_asset[batch.asset].append(batch)

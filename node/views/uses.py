@@ -73,11 +73,7 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class _UseSubject:
-    """An asset, one of its partitions, or one of its versions.
-
-    Attributes:
-        wanted: the ids of the versions; None for all.
-    """
+    """An asset, a partition or a version. `wanted` has the ids of the versions; None means all."""
 
     asset: str
     partition: str = ""
@@ -400,9 +396,6 @@ def may_have_run(core: CoalitionCore, request: FiledRecord) -> bool:
 def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetsMade | None]:
     """The assets that were made from an asset, directly or through several steps, also by partners.
 
-    Args:
-        name: as in `uses`.
-
     Raises:
         Refused: as in `uses`.
     """
@@ -493,11 +486,7 @@ class _Descendant:
 
 
 def _descendants(core: CoalitionCore, known: dict[bytes, str]) -> Iterator[list[_Descendant]]:
-    """The versions that were made from others, in portions, the nearest first.
-
-    Args:
-        known: the assets of the first versions, by their ids.
-    """
+    """The versions made from those in `known` (id to asset), in portions, the nearest first."""
     nearest = [use for version, asset in known.items() for use in _used_as(core, version, asset)]
     steps, portion, seen = 0, list[_Descendant](), set[object](known)
     while nearest:

@@ -103,12 +103,9 @@ class WhySubject:
     Attributes:
         kind: `run`, `asset`, or the kind of the record that was named.
         name: the run, the whole asset id, or the id of the record.
-        partition: the partition of the asset; None if none was named.
         intents: the intents behind it, the newest first.
         head: the newest version of the asset that counts.
         made: the version that was made last, if it is another one because it was rolled back.
-        held: the held run, with the things that it waits for.
-        column: the column of the asset; empty if none was named.
     """
 
     kind: str
@@ -255,7 +252,7 @@ def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> li
     return marks
 
 
-# What is meant
+# Finding the subject of a question
 
 
 def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
@@ -271,12 +268,10 @@ def _sorted_intents(core: CoalitionCore, ids: Iterable[bytes]) -> tuple[Verified
 
 
 def _upstream_intents(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[bytes]:
-    """The intents whose results an intent reads."""
     return {version.body.intent for version in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
 def _by_name(core: CoalitionCore, name: str) -> WhySubject | None:
-    """A run, an asset, or a column of an asset."""
     asked = _by_run(core, name) or _by_asset(core, name)
     return (_by_column(core, name) if asked is None or asked.is_unmade else None) or asked
 
@@ -350,11 +345,7 @@ def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
 
 
 def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
-    """An asset, with the newest intents that would make it, and the intent of its newest version.
-
-    Args:
-        column: the end of the name that is no part of the asset's.
-    """
+    """An asset with its newest intents, and that of its newest version. The suffix `column` is cut from its name."""
     text, at, key = name.partition("@")
     asset, partition = asset_id(core, text.removesuffix(column)), key if at else None
     realm = usual_realm(core)
@@ -440,7 +431,7 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
     return Refused("not_found", message, 404, hint)
 
 
-# What is said of each intent
+# Explaining each intent
 
 
 def _decision_meant(
@@ -487,7 +478,6 @@ def _governance_of(core: CoalitionCore, permit: Permit) -> Governance | None:
 def _column_classes(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: Permit
 ) -> list[ColumnOrigin]:
-    """The classes of the column that was named."""
     meant = _outputs_meant(subject, intent, permit)
     governance = _governance_of(core, permit) if meant else None
     if governance is None:
@@ -552,7 +542,6 @@ def _written(
 def _explain(
     core: CoalitionCore, subject: WhySubject, record: VerifiedRecord[Intent], code_before: str, codes: int
 ) -> ReasonIntent:
-    """One intent, with its decision and the work that followed."""
     decided = _decision_meant(core, subject, record)
     permit = decided if is_a(decided, Permit) else None
     asked = views.intent(core, record.id)

@@ -18,12 +18,7 @@ PAGE_CHARS: Final = 4 * 1_048_576
 
 
 def withheld_page(core: CoalitionCore, days: int, asset: str = "", skip: int = 0) -> WithheldPage:
-    """The entries after the first `skip`, the newest first.
-
-    Args:
-        days: how many days the values are kept.
-        asset: only entries of this asset. An own one needs no member.
-    """
+    """The entries after the first `skip`, the newest first, of one asset or of all. Values are kept for `days`."""
     stored = core.store.withheld(asset_id(core, asset) if asset else None, skip=skip, limit=PAGE_ROWS)
     rows: list[WithheldRows] = []
     chars = 0
