@@ -48,8 +48,8 @@ class _Spark(Spark):
         """Only counts that are texts are looked at."""
         from comity.steps.tables.arrow import pa
 
-        found = self.run(f"select distinct {self.quote(column)} from {rows} comity_rows")
-        yield pa.array([each for (each,) in found], pa.string())
+        values = self.run(f"select distinct {self.quote(column)} from {rows} comity_rows")
+        yield pa.array([value for (value,) in values], pa.string())
 
 
 class _Other(Other):

@@ -57,28 +57,30 @@ class HeldModels:
         if not (models := sorted(planned.keys() & graph["nodes"].keys())):
             return ""
         try:
-            now, files = DbtSources(Path(project)), set[str]()
+            current, files = DbtSources(Path(project)), set[str]()
             for model in models:
                 decided = [self._plan.sources.lists[at] for at in planned[model]]
-                if (lists := now.of_node(graph, model)) is None:
+                if (lists := current.of_node(graph, model)) is None:
                     raise ConfigError(f"dbt compiles {model} from other files than Dagster's manifest names")
-                for file_list in (each for each in lists if each not in decided):
-                    other = [
-                        path for path in file_list if all(one.get(path) != file_list[path] for one in decided)
+                for file_list in (listed for listed in lists if listed not in decided):
+                    changed = [
+                        path
+                        for path in file_list
+                        if all(known.get(path) != file_list[path] for known in decided)
                     ]
                     raise ConfigError(
-                        f"{other[0]} has changed" if other else f"a file of {model} was removed"
+                        f"{changed[0]} has changed" if changed else f"a file of {model} was removed"
                     )
                 files.update(lists[1], () if files else lists[0])
-                if model.startswith("seed.") and graph["nodes"][model]["package_name"] == now.name:
+                if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
                     self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
-            for path in {path for package, path in macros if package == now.name} - files:
+            for path in {path for package, path in macros if package == current.name} - files:
                 raise ConfigError(f"{path} was added")
-            for path in {each.rpartition("#")[0] or each for each in files}:
-                if is_touched(str(now.places.get(path, now.root / path)), self._began_ns):
+            for path in {file.rpartition("#")[0] or file for file in files}:
+                if is_touched(str(current.places.get(path, current.root / path)), self._began_ns):
                     raise ConfigError(f"{path} was written while dbt read it")
         except ConfigError as exc:
-            cause = _drifted(str(exc))
+            cause = _drift_cause(str(exc))
             self._write(BuiltModel(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
             return cause.message
         return ""
@@ -107,13 +109,13 @@ class HeldModels:
         try:
             require_supported(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
-                said = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
-                raise unwritable("output_not_bound", said)
+                text = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
+                raise unwritable("output_not_bound", text)
             permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
             require_classed_history(model, permitted, self._withheld_above(model))
             if not _is_limited(permitted):
                 return
-            found = narrow(model, replace(permitted, values=self._values_of(model)))
+            withheld = narrow(model, replace(permitted, values=self._values_of(model)))
         except UnwritableError as exc:
             raise self._refuse(model, exc.cause) from exc
         if model.adds_to_table() and (excess := _excess(model, permitted)):
@@ -126,8 +128,8 @@ class HeldModels:
             raise self._refuse(model, excess, cure)
         with self._lock:
             so_far = self._withheld[model.id]
-            so_far.columns |= found.columns
-            so_far.rows += found.rows
+            so_far.columns |= withheld.columns
+            so_far.rows += withheld.rows
 
     def after(self, model: Model, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
@@ -144,7 +146,7 @@ class HeldModels:
             return
         # dbt reads a seed only when it loads it.
         if model.id in self._seeds and is_touched(self._seeds[model.id], self._began_ns):
-            raise self._refuse(model, _drifted(f"{self._seeds[model.id]} was written while dbt read it"))
+            raise self._refuse(model, _drift_cause(f"{self._seeds[model.id]} was written while dbt read it"))
         # The table has all partitions, so its digest would be that of none of them.
         hashes = not permitted.partition and model.id not in self._plan.without_digest
         with model.committed():
@@ -156,7 +158,7 @@ class HeldModels:
                 else relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
             )
         if excess:
-            raise self._refuse(model, excess, _taken_back(model, permitted))
+            raise self._refuse(model, excess, _take_out_of_use(model, permitted))
         withheld = self._withheld[model.id]
         self._write(
             BuiltModel(
@@ -191,10 +193,10 @@ class HeldModels:
             for column in columns
             if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
         ]
-        own = self._plan.models.get(model.id)
-        if own is not None and own.columns and model.reads_itself and "column" in str(error):
+        permitted = self._plan.models.get(model.id)
+        if permitted is not None and permitted.columns and model.reads_itself and "column" in str(error):
             lacking.append(
-                f"{own.asset} reads its own table, which has only the columns that its permit allows"
+                f"{permitted.asset} reads its own table, which has only the columns that its permit allows"
             )
         return "; ".join(lacking)
 
@@ -204,15 +206,15 @@ class HeldModels:
         if values is None or not any(map(self._grown.get, model.ancestors())):
             return values
         earlier = {
-            asset: replace(each, replaced=without_lists(each.replaced))
-            for asset, each in values.earlier.items()
+            asset: replace(history, replaced=without_lists(history.replaced))
+            for asset, history in values.earlier.items()
         }
         return replace(values, earlier=earlier)
 
     def _withheld_above(self, model: Model) -> set[str]:
         """The columns that this run has withheld from the models that a growing table is made from."""
         with self._lock:
-            withheld = {name: set(each.columns) for name, each in self._withheld.items() if each.columns}
+            withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
         above = model.ancestors() if withheld and model.keeps_table else ()
         return {column for name in above for column in withheld.get(name, ())}
 
@@ -232,14 +234,14 @@ class HeldModels:
             file.write(msgspec.json.encode(built) + b"\n")
 
 
-def _drifted(change: str) -> TermForm:
+def _drift_cause(change: str) -> TermForm:
     cure = "Run `dbt parse`, reload the definitions, and start the run again"
     return TermForm(
         "context_drifted", message=f"the dbt project is not as the step has measured it: {change}. {cure}"
     )
 
 
-def _taken_back(model: Model, permitted: PermittedOutput) -> str:
+def _take_out_of_use(model: Model, permitted: PermittedOutput) -> str:
     """Take a built relation that exceeds its permit out of use. Returns what has become of it."""
     if not model.has_driver:
         place, rest = model.withhold((), ""), "No table has the model's name now"

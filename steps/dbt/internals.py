@@ -76,7 +76,7 @@ from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <
 """PostgreSQL: those who may use a new table because of default privileges."""
 _NAMES: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
 """The names in a piece of SQL, quoted or not. Texts are skipped."""
-_FINDING: Final = (
+_KEY_SETTINGS: Final = (
     "unique_key",
     "updated_at",
     "event_time",
@@ -87,7 +87,7 @@ _FINDING: Final = (
     "merge_insert_condition",
 )
 """The settings of a model that name the columns by which dbt finds its rows again."""
-_SHAPING: Final = (
+_SHAPE_SETTINGS: Final = (
     "check_cols",
     "clustered_by",
     "indexes",
@@ -188,33 +188,33 @@ class Model:
     def ancestors(self) -> set[str]:
         """The unique ids of the nodes that the model is made from, over any number of steps."""
         nodes: Any = self._context["graph"]["nodes"]
-        found, waiting = set(self.parents), self.parents
+        ancestors, waiting = set(self.parents), self.parents
         while waiting:
-            more = set(nodes.get(waiting.pop(), {}).get("depends_on", {}).get("nodes", ())) - found
-            found |= more
+            more = set(nodes.get(waiting.pop(), {}).get("depends_on", {}).get("nodes", ())) - ancestors
+            ancestors |= more
             waiting += more
-        return found
+        return ancestors
 
     @property
     def keys(self) -> set[str]:
         """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
         # Spark's `insert_overwrite` replaces the partitions for which it gets rows.
-        settings = (*_FINDING, "partition_by") if self.dialect == "spark" else _FINDING
-        return self._set_by(settings) if self.keeps_table else set()
+        settings = (*_KEY_SETTINGS, "partition_by") if self.dialect == "spark" else _KEY_SETTINGS
+        return self._columns_set_by(settings) if self.keeps_table else set()
 
-    def _set_by(self, settings: Iterable[str]) -> set[str]:
-        return {name for setting in settings for name in self._named(self._node.config.get(setting))}
+    def _columns_set_by(self, settings: Iterable[str]) -> set[str]:
+        return {name for setting in settings for name in self._names_in(self._node.config.get(setting))}
 
-    def _named(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
+    def _names_in(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
         """The names in a setting, which is a piece of SQL, or has several of them."""
         if isinstance(value, dict):
             value = list(value.values())
         if isinstance(value, list):
-            return {name for part in value for name in self._named(part)}
+            return {name for part in value for name in self._names_in(part)}
         if not isinstance(value, str):
             return set()
         return {
-            self.engine.folded(quoted.replace('""', '"') or _ended(plain.translate(LOWER), ""))
+            self.engine.folded(quoted.replace('""', '"') or _suffixed(plain.translate(LOWER), ""))
             for quoted, plain in _NAMES.findall(value)
             if quoted or plain
         }
@@ -242,7 +242,9 @@ class Model:
     def own_columns(self) -> set[str]:
         """The columns that dbt adds itself to a snapshot, as `folded` gives them."""
         return (
-            self._named(self._node.config.snapshot_table_column_names) if self.kind == "snapshot" else set()
+            self._names_in(self._node.config.snapshot_table_column_names)
+            if self.kind == "snapshot"
+            else set()
         )
 
     def columns_before(self) -> list[str]:
@@ -255,11 +257,11 @@ class Model:
 
     def columns_kept(self, names: Iterable[str]) -> set[str]:
         """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
-        kept = self._set_by(_SHAPING)
+        kept = self._columns_set_by(_SHAPE_SETTINGS)
         if self.adds_to_table():
             kept |= set(map(self.engine.folded, self.engine.columns(self.name)))
-        found = set(map(self.engine.folded, names))
-        return found if self.has_contract else found & kept
+        columns = set(map(self.engine.folded, names))
+        return columns if self.has_contract else columns & kept
 
     def needed_of_own(self, withheld: Iterable[str]) -> str:
         """The first of these columns of its own table that the query computes with; an empty text if there is none."""
@@ -276,9 +278,11 @@ class Model:
                 others or ["1 as comity_none"],
                 [*others, f"{row} as {self.engine.quote(name)}"],
             ):
-                own = f"select {', '.join(columns)} from {self.name}"
+                stand_in = f"select {', '.join(columns)} from {self.name}"
                 try:
-                    self.engine.columns(f"(with comity_own as ({own}) select * from ({sql}\n) comity_rows)")
+                    self.engine.columns(
+                        f"(with comity_own as ({stand_in}) select * from ({sql}\n) comity_rows)"
+                    )
                 except Exception:  # noqa: BLE001  # each driver has errors of its own
                     return name
         return ""
@@ -342,11 +346,11 @@ class Model:
             return ""
         number, ending = 1, _WITHHELD
         while self._adapter.get_relation(
-            relation.database, relation.schema, _ended(relation.identifier, ending)
+            relation.database, relation.schema, _suffixed(relation.identifier, ending)
         ):
             number += 1
             ending = f"{_WITHHELD}{number}"
-        copy = relation.incorporate(path={"identifier": _ended(relation.identifier, ending)})
+        copy = relation.incorporate(path={"identifier": _suffixed(relation.identifier, ending)})
         if not self.has_driver:
             self._adapter.rename_relation(relation, copy)
             connections.commit()
@@ -373,8 +377,8 @@ class Model:
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
         """Remove the constraints of columns that have to have a value."""
-        found = self.engine.found((relation.database, relation.schema, relation.identifier))
-        strict = self.engine.required(found).intersection(names) if found else set[str]()
+        table = self.engine.found((relation.database, relation.schema, relation.identifier))
+        strict = self.engine.required(table).intersection(names) if table else set[str]()
         if strict and self._adapter.type() == "duckdb":
             # DuckDB does not change a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
@@ -401,7 +405,7 @@ def _dbt_error() -> type[Exception]:
     return error
 
 
-def _ended(name: str, ending: str) -> str:
+def _suffixed(name: str, ending: str) -> str:
     """A name with an ending, cut to the length that PostgreSQL allows."""
     return name.encode()[: _NAME_BYTES_MAX - len(ending)].decode(errors="ignore") + ending
 
@@ -455,33 +459,35 @@ def check_dbt() -> None:
         for use in uses:
             name, _, parameters = use.partition("(")
             try:
-                found = functools.reduce(getattr, name.split("."), import_module(module))
-                problem = _misfit(found, parameters.rstrip(")").split(", ")) if parameters else ""
+                function = functools.reduce(getattr, name.split("."), import_module(module))
+                problem = (
+                    _signature_problem(function, parameters.rstrip(")").split(", ")) if parameters else ""
+                )
             except (ImportError, AttributeError) as exc:
                 problem = str(exc)
             if problem:
                 first, last = VERSIONS
                 raise ConfigError(
-                    f"dbt-core {_installed()} does not fit: governed models need {module}.{use}, and {problem}."
+                    f"dbt-core {_installed_version()} does not fit: governed models need {module}.{use}, and {problem}."
                     f" Install dbt-core {first} to {last}: pip install 'dbt-core~={last}.0'"
                 )
 
 
-def _misfit(function: Any, used: list[str]) -> str:
+def _signature_problem(function: Any, used: list[str]) -> str:
     """How the parameters of a function differ from those that are used; empty if they fit."""
     parameters = signature(function).parameters
     if missing := [name for name in used if name not in parameters and name != "..."]:
         return f"it has no parameter {missing[0]!r}"
     required = [
-        each.name
-        for each in parameters.values()
-        if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        param.name
+        for param in parameters.values()
+        if param.default is param.empty and param.kind not in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
     ]
     more = [] if "..." in used else [name for name in required if name not in used]
     return f"it also requires the parameter {more[0]!r}" if more else ""
 
 
-def _installed() -> str:
+def _installed_version() -> str:
     try:
         return version("dbt-core")
     except PackageNotFoundError:
@@ -498,8 +504,8 @@ def hold_models(holder: ModelHolder) -> None:
     """Let a holder see each selection and each model of this process."""
     run = import_module("dbt.task.run")
 
-    def without_left_out(original: Callable[[], Any], given: Mapping[str, Any]) -> set[str]:
-        _require_as_measured(holder, (selector := given["self"]).manifest)
+    def without_left_out(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
+        _require_as_measured(holder, (selector := arguments["self"]).manifest)
         selected: set[str] = original()
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
@@ -510,8 +516,8 @@ def hold_models(holder: ModelHolder) -> None:
         below: set[str] = selector.full_graph.select_children(out)
         return selected - out - below
 
-    def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
-        model = Model(given["self"].adapter, given["model"], given["context"])
+    def build(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        model = Model(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
             with model.reported():
                 holder.before(model)
@@ -521,14 +527,14 @@ def hold_models(holder: ModelHolder) -> None:
                 raise model.refusal(f"{exc}\n{reason}") from exc
             raise
         # A microbatch model is checked after its last batch.
-        if not isinstance(given["self"], run.MicrobatchBatchRunner):
+        if not isinstance(arguments["self"], run.MicrobatchBatchRunner):
             with model.reported():
                 holder.after(model)
         return result
 
-    def build_batches(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+    def build_batches(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         result = original()
-        adapter, node = given["self"].adapter, given["model"]
+        adapter, node = arguments["self"].adapter, arguments["model"]
         # The batches have closed the connection of this thread.
         model = Model(adapter, node, {})
         with adapter.connection_named(node.unique_id, node), model.reported():
@@ -536,12 +542,12 @@ def hold_models(holder: ModelHolder) -> None:
             holder.after(model, built=str(result.status) != "error" and model.relation() is not None)
         return result
 
-    def test(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
-        node = given["test"]
+    def test(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        node = arguments["test"]
         try:
             return original()
         except Exception as exc:
-            reason = holder.explain(Model(given["self"].adapter, node, {}), exc)
+            reason = holder.explain(Model(arguments["self"].adapter, node, {}), exc)
             if not reason:
                 raise
             # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
@@ -563,28 +569,28 @@ def hold_models(holder: ModelHolder) -> None:
     _replace(run.MicrobatchBatchRunner, "_execute_model", build)
     _replace(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _SECOND_NAME):
-        _replace(run.ModelRunner, _SECOND_NAME, _free_name)
+        _replace(run.ModelRunner, _SECOND_NAME, _latest_view_name)
 
 
 def _require_as_measured(holder: ModelHolder, manifest: Any) -> None:
     """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
     # Generic tests are macros, too.
-    macros = (each for each in manifest.macros.values() if not each.name.startswith("test_"))
-    files = {(each.package_name, each.original_file_path) for each in macros}
+    macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
+    files = {(macro.package_name, macro.original_file_path) for macro in macros}
     if problem := holder.parsed(
         import_module("dbt.flags").get_flags().PROJECT_DIR, manifest.flat_graph, files
     ):
         raise _dbt_error()(problem)
 
 
-def _free_name(original: Callable[[], Any], given: Mapping[str, Any]) -> str:
+def _latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
     """The name of the view by which dbt 1.12 also shows the latest version of a model.
 
     Raises:
         DbtRuntimeError: it is the name of another model, whose table or view would be replaced.
     """
-    name, node = str(original()), given["model"]
-    for other in given["manifest"].nodes.values():
+    name, node = str(original()), arguments["model"]
+    for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:
             continue
         if (other.database, other.schema, other.alias.lower()) == (node.database, node.schema, name.lower()):
@@ -602,7 +608,7 @@ def _replace(owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mappin
 
     @functools.wraps(original)
     def replaced(*args: Any, **kwargs: Any) -> Any:
-        given = parameters.bind(*args, **kwargs).arguments
-        return wrapper(functools.partial(original, *args, **kwargs), given)
+        arguments = parameters.bind(*args, **kwargs).arguments
+        return wrapper(functools.partial(original, *args, **kwargs), arguments)
 
     setattr(owner, name, replaced)

@@ -25,7 +25,7 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
     Raises:
         UnwritableError: a column is made from a class that is not withheld, and its record would not say so.
     """
-    if not any(each.read for each in permitted.classed) or model.kind in ("seed", "python"):
+    if not any(classed.read for classed in permitted.classed) or model.kind in ("seed", "python"):
         return permitted
     # This refusal comes before the hooks of the model.
     require_anew(model, permitted)
@@ -33,15 +33,15 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
         model.run_pre_hooks()
         return followed(sources_of(model.engine, model.sql), permitted, model.engine, _cure)
     # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
-    found = sql_sources(model.sql, model.dialect)
-    if not found.complete:
-        said = "the sources of its columns cannot be read, and may have a class. Move its sql_header into a pre_hook"
-        raise unwritable("columns_undeclared", said)
-    return followed(found, permitted, model.engine, _cure)
+    sources = sql_sources(model.sql, model.dialect)
+    if not sources.complete:
+        text = "the sources of its columns cannot be read, and may have a class. Move its sql_header into a pre_hook"
+        raise unwritable("columns_undeclared", text)
+    return followed(sources, permitted, model.engine, _cure)
 
 
-def _cure(given: str) -> str:
-    meta = f"{{comity: {{data_class: {given}}}}}"
+def _cure(data_class: str) -> str:
+    meta = f"{{comity: {{data_class: {data_class}}}}}"
     return f"Name the column and its sources in the SQL, or give it the class in its meta: {meta}"
 
 
@@ -58,7 +58,7 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
     """
     if not lacking or permitted.columns or not model.adds_to_table():
         return
-    unclassed = set(map(key_of, lacking)).difference(*(keys_in(each.made) for each in permitted.classed))
+    unclassed = set(map(key_of, lacking)).difference(*(keys_in(entry.made) for entry in permitted.classed))
     older = EngineRows(model.engine, model.name, "older")
     for name in older.filled([name for name in older.names if key_of(name) in unclassed]):
         if not _is_filled(model, name):

@@ -73,9 +73,9 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     try:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
             if is_computed(permitted):
-                model.sql, removed = _from_table(model, permitted, shape)
+                model.sql, removed = _query_from_table(model, permitted, shape)
             else:
-                model.sql, removed = _lasting(model, permitted, shape)
+                model.sql, removed = _query_for_view(model, permitted, shape)
     except EngineUnavailableError:
         raise
     except EngineFailedError as exc:
@@ -88,7 +88,7 @@ def is_computed(permitted: PermittedOutput) -> bool:
     return changes_values(permitted) or counts_persons(permitted)
 
 
-def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
+def _query_for_view(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
     """A permitted query that a view can keep, and the number of rows that it leaves out."""
     part = narrowed(model.engine, model.rows, permitted, lasts=True)
     if model.has_contract or model.dialect != "duckdb":
@@ -98,8 +98,8 @@ def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -
     return part.select(shape), part.rows_removed(part.rows)
 
 
-def _from_table(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
-    """As `_lasting`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
+def _query_from_table(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
+    """As `_query_for_view`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
     engine, exists = model.engine, getattr(model.relation(), "type", "") == "table"
     try:
         part = narrowed(engine, model.rows, permitted, replaces=model.name if exists else "")
@@ -127,8 +127,8 @@ def require_supported(model: Model, permitted: PermittedOutput) -> None:
 
 def _unsupported(model: Model, what: str) -> UnwritableError:
     cure = "Use dbt-duckdb or dbt-postgres. In Spark and Snowflake, a Python asset can return a comity.Query"
-    said = f"its permit {what}, and Comity cannot apply that with dbt's adapter {model.dialect}"
-    return unwritable(NOT_ENFORCEABLE, f"{said}. {cure}")
+    text = f"its permit {what}, and Comity cannot apply that with dbt's adapter {model.dialect}"
+    return unwritable(NOT_ENFORCEABLE, f"{text}. {cure}")
 
 
 def _value_codes(permitted: PermittedOutput) -> str:
@@ -157,8 +157,8 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
     else:
         return
     older = ". Until then, the older table or view stays as it is" if model.relation() is not None else ""
-    said = f"its permit asks for {_value_codes(permitted)}, which needs a table that is built anew. {cure}{older}"
-    raise unwritable(NOT_ENFORCEABLE, said)
+    text = f"its permit asks for {_value_codes(permitted)}, which needs a table that is built anew. {cure}{older}"
+    raise unwritable(NOT_ENFORCEABLE, text)
 
 
 def _require_whole(model: Model, permitted: PermittedOutput) -> None:

@@ -83,7 +83,7 @@ def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasureme
         outermost = caller
         while outermost.f_back is not None and outermost.f_back.f_globals is names:
             outermost = outermost.f_back
-        names = {CELLS: [_described(outermost.f_code), _described(caller.f_code)]}
+        names = {CELLS: [_byte_code_text(outermost.f_code), _byte_code_text(caller.f_code)]}
     code = cast("CodeMeasurement", measure_caller(names, root, _running_files(caller)))
     _require_as_loaded(code)
     return code
@@ -123,7 +123,7 @@ def with_source(
 
     There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
     """
-    files, outputs = calling_files(caller, past_libraries=True), {each.asset for each in form.outputs}
+    files, outputs = calling_files(caller, past_libraries=True), {out.asset for out in form.outputs}
     with contextlib.suppress(ConfigError, OSError):
         entry = next((f for f in files if f and outputs.issubset(text_of(str(f)).strings)), files[-1])
         if entry is not None:
@@ -184,19 +184,22 @@ def _loaded_names() -> list[Mapping[str, object]]:
     """The global names of each loaded module. Reading an attribute of a module that is loaded lazily would load it."""
     modules: list[object] = list(sys.modules.values())
     return [
-        object.__getattribute__(each, "__dict__") for each in modules if issubclass(type(each), ModuleType)
+        object.__getattribute__(module, "__dict__")
+        for module in modules
+        if issubclass(type(module), ModuleType)
     ]
 
 
-def _described(code: CodeType) -> str:
+def _byte_code_text(code: CodeType) -> str:
     """A text that differs if the code does. It has the names that the code mentions."""
     constants = [
-        _described(value) if isinstance(value, CodeType) else _constant(value) for value in code.co_consts
+        _byte_code_text(value) if isinstance(value, CodeType) else _stable_repr(value)
+        for value in code.co_consts
     ]
     return " ".join([code.co_code.hex(), *code.co_names, *constants])
 
 
-def _constant(value: Any) -> str:
+def _stable_repr(value: Any) -> str:
     # The order of a set differs from one process to the next.
     return repr(
         sorted(map(repr, cast("frozenset[object]", value))) if isinstance(value, frozenset) else value

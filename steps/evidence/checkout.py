@@ -49,7 +49,7 @@ class CheckoutSource:
 
     @property
     def files(self) -> dict[str, str]:
-        return dict(sorted(item for each in self.lists for item in each.items()))
+        return dict(sorted(pair for files in self.lists for pair in files.items()))
 
 
 def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = ()) -> list[CheckoutSource]:
@@ -64,34 +64,34 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
     """
     hinted = {f"{file.parent.resolve()}/{file.name}" for file in files}
     try:
-        every = list(_candidates(checkout.resolve(), hinted))
-        candidates = [each for each in every if not hinted or hinted & each.files]
+        makers = list(_candidates(checkout.resolve(), hinted))
+        candidates = [maker for maker in makers if not hinted or hinted & maker.files]
     except OSError as exc:
         raise ConfigError(f"the code in {checkout} cannot be read: {exc}") from exc
-    found, faults = dict[bytes, CheckoutSource](), list[str]()
-    in_dbt = list(_models(checkout.resolve(), every, faults))
-    given = {os.path.relpath(each, checkout.resolve()) for each in hinted}
+    sources, faults = dict[bytes, CheckoutSource](), list[str]()
+    in_dbt = list(_models(checkout.resolve(), makers, faults))
+    hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted}
     for pattern in patterns:
-        matching = _models_named(in_dbt, pattern, given)
-        others = [each for each in candidates if each.names - {""} or not (matching and each.runs_dbt)]
-        chosen = _chosen(others, pattern) or (others if hinted else [])
+        matching = _models_named(in_dbt, pattern, hinted_paths)
+        others = [maker for maker in candidates if maker.names - {""} or not (matching and maker.runs_dbt)]
+        chosen = _makers_of(others, pattern) or (others if hinted else [])
         if not chosen and not matching:
             raise ConfigError(
                 f"no governed code in {', '.join(map(str, files or [checkout]))} makes {pattern}. Check the name and"
                 " the folder. If the code computes the name, give its file with --file. For `comity exec`, give the"
-                " intent file with --file, and --command" + "".join(f". Also, {each}" for each in faults)
+                " intent file with --file, and --command" + "".join(f". Also, {fault}" for fault in faults)
             )
         for candidate in chosen:
             entry, lists = (
                 os.path.relpath(candidate.file, checkout.resolve()),
                 candidate.code.source(candidate.roots).lists,
             )
-            names = {pattern} if "*" not in pattern else {n for n in candidate.names if _ends(pattern, n)}
+            names = {pattern} if "*" not in pattern else {n for n in candidate.names if _can_end(pattern, n)}
             matching.append(CheckoutSource(entry, tuple(names), lists, Path(candidate.code.root)))
-        for one in matching:
-            first = found.get(digest := one.digest, one)
-            found[digest] = replace(first, assets=tuple(sorted({*first.assets, *one.assets})))
-    return list(found.values())
+        for source in matching:
+            first = sources.get(digest := source.digest, source)
+            sources[digest] = replace(first, assets=tuple(sorted({*first.assets, *source.assets})))
+    return list(sources.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,15 +110,15 @@ class _Candidate:
     @property
     def runs_dbt(self) -> bool:
         if self.roots is not self.code.makers:
-            return any("dbt_assets" in each for each in self.code.text(self.file).assets.values())
+            return any("dbt_assets" in decorators for decorators in self.code.text(self.file).assets.values())
         texts = map(self.code.text, self.roots | self.code.shared)
         return any(_MAKES_DBT.search(" ".join([text.code, *text.strings])) for text in texts)
 
     def mentions(self, part: str) -> bool:
         """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
         texts = [self.code.text(path) for path in self.code.own(self.roots) | self.code.shared]
-        strings = {each for text in texts for string in text.strings for each in string.split("/")}
-        forms = (re.sub(r"{[^}]*}|%s", "*", each) for each in strings)
+        strings = {piece for text in texts for string in text.strings for piece in string.split("/")}
+        forms = (re.sub(r"{[^}]*}|%s", "*", piece) for piece in strings)
         return any(part in text.others or part in text.definitions for text in texts) or any(
             form.strip("*_") and fnmatchcase(part, form) for form in forms
         )
@@ -128,7 +128,7 @@ def _models(
     checkout: Path, candidates: Sequence[_Candidate], faults: list[str]
 ) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
-    ops = [each.code.source(each.roots).lists for each in candidates if each.runs_dbt]
+    ops = [maker.code.source(maker.roots).lists for maker in candidates if maker.runs_dbt]
     for path, file in code_files(checkout, ()).items() if ops else ():
         if file.name == PROJECT and "dbt_packages/" not in path:
             try:
@@ -149,29 +149,29 @@ def _models_named(
     last = pattern.rpartition("/")[2]
     names = {last, re.sub(r"_v\d+$", "", last)}
     return [
-        one if "*" in pattern else replace(one, assets=(pattern,))
-        for name, one in models
+        model if "*" in pattern else replace(model, assets=(pattern,))
+        for name, model in models
         if name in names
-        or pattern_matches(f"*/{pattern}", f"/{one.assets[0]}")
-        or one.entry in hinted
-        or ("*" in pattern and any(one.entry.startswith(each.removesuffix(PROJECT)) for each in hinted))
+        or pattern_matches(f"*/{pattern}", f"/{model.assets[0]}")
+        or model.entry in hinted
+        or ("*" in pattern and any(model.entry.startswith(file.removesuffix(PROJECT)) for file in hinted))
     ]
 
 
-def _chosen(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:
+def _makers_of(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:
     """The code that declares a name; if none does, the code that may compute it."""
     parts = [part for part in pattern.split("/") if "*" not in part]
-    declaring = [each for each in candidates if any(_ends(pattern, name) for name in each.names)]
-    sure = [each for each in declaring if all(map(each.mentions, parts[: pattern.count("/")]))]
+    declaring = [maker for maker in candidates if any(_can_end(pattern, name) for name in maker.names)]
+    sure = [maker for maker in declaring if all(map(maker.mentions, parts[: pattern.count("/")]))]
     if sure and "*" not in pattern:
         return sure
-    mentioning = [each for each in candidates if "" in each.names or not each.names]
-    mentioning = [each for each in mentioning if all(map(each.mentions, parts))]
+    mentioning = [maker for maker in candidates if "" in maker.names or not maker.names]
+    mentioning = [maker for maker in mentioning if all(map(maker.mentions, parts))]
     # Without a factory in the project, only an installed package can make the asset.
-    return sure + [each for each in mentioning if each.names] or declaring + mentioning
+    return sure + [maker for maker in mentioning if maker.names] or declaring + mentioning
 
 
-def _ends(pattern: str, name: str) -> bool:
+def _can_end(pattern: str, name: str) -> bool:
     """Whether a name can be the end of an asset that a pattern matches."""
     return bool(name) and pattern.rpartition("/")[2] in ("*", "**", name.rpartition("/")[2])
 
@@ -181,17 +181,17 @@ def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_Candidate]:
         str(path) for name, path in code_files(checkout, ()).items() if not _TEST.search(name)
     )
     texts = {path: text_of(path) for path in sorted(paths) if path.endswith(".py")}
-    for entry in _calling(texts, "govern"):
+    for entry in _files_calling(texts, "govern"):
         code = Code(Path(entry))
         for path in sorted(code.reachable):
             if (text := code.text(path)).assets:
-                yield _Candidate(code, path, {path}, {n for each in text.assets for n in _names(text, each)})
+                yield _Candidate(code, path, {path}, {n for func in text.assets for n in _names(text, func)})
         factories = (
             any(code.text(path).factories for path in code.reachable)
             or code.makers & code.discovered - texts.keys()
         )
         yield _Candidate(code, entry, code.makers, {""} if factories else set())
-    for entry in _calling(texts, "step"):
+    for entry in _files_calling(texts, "step"):
         text = texts[entry]
         names = set(strings_in(text, "".join(_OUTPUTS.findall(text.code))))
         is_computed = not names or any("{" in name for name in names) or _COMPUTED.search(text.code)
@@ -207,19 +207,19 @@ def _names(text: Text, function: str) -> set[str]:
     return names | {""} if not names or "multi_asset" in decorators else names
 
 
-def _calling(texts: Mapping[str, Text], function: str) -> list[str]:
+def _files_calling(texts: Mapping[str, Text], function: str) -> list[str]:
     """The files that call a function of Comity: by themselves, or through a function of another file."""
 
     def calls(text: Text, package: str, names: Collection[str]) -> bool:
-        bound = [each for each in text.imports if package in f"{each[0]}.{each[1]}".split(".")]
+        bound = [entry for entry in text.imports if package in f"{entry[0]}.{entry[1]}".split(".")]
         aliases = [alias for _, name, alias in bound if name in names and alias]
         return bool(bound) and any(
             re.search(rf"\b{name}\(|@{name}\b", text.code) for name in [*names, *aliases]
         )
 
-    found = [path for path, text in texts.items() if calls(text, "comity", [function])]
-    for path in found:
+    callers = [path for path, text in texts.items() if calls(text, "comity", [function])]
+    for path in callers:
         module = Path(path.removesuffix("/__init__.py")).stem
         functions = [name for name, value in texts[path].others.items() if not value]
-        found += [each for each in texts if each not in found and calls(texts[each], module, functions)]
-    return found
+        callers += [file for file in texts if file not in callers and calls(texts[file], module, functions)]
+    return callers

@@ -55,8 +55,8 @@ class _Part:
         self.text += f"\n{text}"
 
     def setting(self, key: str) -> str:
-        found = re.search(rf"""\b{key}['"]?\s*[=:]\s*(\[[^]]*|[^,)}}\n]+)""", self.text)
-        return found[1] if found else ""
+        match = re.search(rf"""\b{key}['"]?\s*[=:]\s*(\[[^]]*|[^,)}}\n]+)""", self.text)
+        return match[1] if match else ""
 
 
 class DbtSources:
@@ -106,7 +106,7 @@ class DbtSources:
             if path.endswith((".yml", ".yaml")):
                 path += f"#{node['source_name']}." if "source_name" in node else "#"
                 path += node["name"]
-            if node["package_name"] == self.name and not any(path in each for each in lists):
+            if node["package_name"] == self.name and not any(path in files for files in lists):
                 return None
             for above in set(node.get("depends_on", {}).get("nodes", ())) - seen:
                 seen.add(above)
@@ -131,10 +131,10 @@ class DbtSources:
     def _read(self) -> object:
         """Read all files. Returns the name of the project."""
         project = _yaml(self.root / PROJECT)
-        found = list(_files(self.root, project))
-        self._share(".", set())
+        files = list(_files(self.root, project))
+        self._add_shared(".", set())
         self._shared.text = json.dumps(project.get("vars"), default=str, ensure_ascii=False)
-        described = [(path, _yaml(self.root / path)) for kind, path, _ in found if kind == "yaml"]
+        described = [(path, _yaml(self.root / path)) for kind, path, _ in files if kind == "yaml"]
         names = {
             str(version.get("defined_in") or f"{entry['name']}_v{version['v']}"): str(entry["name"])
             for _, document in described
@@ -142,7 +142,7 @@ class DbtSources:
             for version in entry.get("versions") or ()
         }
         inherited: list[tuple[_Part, str]] = []
-        for kind, path, folders in (each for each in found if each[0] != "yaml"):
+        for kind, path, folders in (file for file in files if file[0] != "yaml"):
             text = "" if kind == "seed" else (self.root / path).read_text("utf-8", "replace")
             snapshots = re.findall(r"\{%-?\s*snapshot\s+(\w+)", text) if kind == "snapshot" else []
             for name in snapshots or [names.get(folders[-1], folders[-1])]:
@@ -151,18 +151,18 @@ class DbtSources:
                 part.text += f"\n{text}"
                 inherited.append((part, _settings(project.get(f"{kind}s"), [project["name"], *folders])))
         for path, document in described:
-            self._describe(path, document)
+            self._assign_entries(path, document)
         for part, settings in inherited:
             part.text += settings
         return project["name"]
 
-    def _share(self, named: str, seen: set[str]) -> None:
+    def _add_shared(self, named: str, seen: set[str]) -> None:
         """Add the settings of a project to the shared files, and all code of its local packages."""
         seen.add(named)
         folder = self.root / named
         if not (folder / PROJECT).is_file():
             # Dagster may run a copy of the project, which has a local package only where dbt has installed it.
-            locked = {each.get("local"): each.get("name") for each in _yaml(self.root / _LOCK)["packages"]}
+            locked = {pin.get("local"): pin.get("name") for pin in _yaml(self.root / _LOCK)["packages"]}
             folder = self.root / "dbt_packages" / (locked.get(named) or folder.name)
         settings = [name for name in _SETTINGS if (folder / name).is_file()]
         code = [path for _, path, _ in _files(folder, _yaml(folder / PROJECT))] if named != "." else []
@@ -172,9 +172,9 @@ class DbtSources:
         for name in {"packages.yml", "dependencies.yml"}.intersection(settings):
             for package in _yaml(folder / name).get("packages") or ():
                 if (local := os.path.normpath(Path(named, package.get("local", ".")))) not in seen:
-                    self._share(local, seen)
+                    self._add_shared(local, seen)
 
-    def _describe(self, path: str, document: Any) -> None:
+    def _assign_entries(self, path: str, document: Any) -> None:
         """Give each entry of a YAML file to the model or table that it configures."""
         entries: list[tuple[str, str, Any]] = []
         for section in ("models", "seeds", "snapshots", "functions"):
@@ -197,30 +197,30 @@ def _files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
             if "{" in top:
                 raise ValueError(f"Jinja computes its {kind}-paths")
             for folder, _, names in sorted(os.walk(root / top)):
-                path, below = (Path(os.path.relpath(folder, each)) for each in (root, root / top))
+                path, below = (Path(os.path.relpath(folder, base)) for base in (root, root / top))
                 for name in sorted(name for name in names if name[0] not in ".#~"):
                     stem, ending = os.path.splitext(name)  # noqa: PTH122  # thousands of files
                     if ending.lower() in (*endings, ".yml", ".yaml"):
-                        found = kind if ending.lower() in endings else "yaml"
-                        yield found, (path / name).as_posix(), [*below.parts, stem]
+                        file_kind = kind if ending.lower() in endings else "yaml"
+                        yield file_kind, (path / name).as_posix(), [*below.parts, stem]
 
 
 def _settings(level: Any, names: list[str]) -> str:
     """The settings that `dbt_project.yml` has for a file, the most specific first."""
     if not hasattr(level, "items"):
         return ""
-    own: dict[str, object] = {
+    settings: dict[str, object] = {
         key: value for key, value in level.items() if not isinstance(value, dict) or "hook" in key
     }
     below = _settings(level.get(names[0]), names[1:]) if names else ""
-    return f"{below}\n{json.dumps(own, default=str, ensure_ascii=False)}"
+    return f"{below}\n{json.dumps(settings, default=str, ensure_ascii=False)}"
 
 
 def _code_of(entry: Any) -> dict[str, Any]:
     """An entry of YAML without its documentation and its tests. A column may be listed only for these."""
     code = {key: value for key, value in entry.items() if key not in _NOT_CODE and value is not None}
     for key in {"columns", "versions"} & code.keys():
-        code[key] = [each for each in map(_code_of, code[key]) if each.keys() != {"name"}]
+        code[key] = [part for part in map(_code_of, code[key]) if part.keys() != {"name"}]
     return {key: value for key, value in code.items() if key != "columns" or value}
 
 

@@ -81,7 +81,7 @@ class KernelReports:
         try:
             entry = Path(tempfile.mkdtemp(prefix="comity-", dir=self.folder))
             try:
-                quoted = self._asked(entry, nonce)
+                quoted = self._request_report(entry, nonce)
             finally:
                 with suppress(OSError):
                     entry.rmdir()
@@ -94,7 +94,7 @@ class KernelReports:
         logged = replace(quoted, event_log=_event_log()) if self.kind == "tdx" else quoted
         return _bounded(logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder)
 
-    def _asked(self, entry: Path, nonce: bytes) -> Quoted:
+    def _request_report(self, entry: Path, nonce: bytes) -> Quoted:
         provider = _read(entry / "provider").decode(errors="replace").strip()
         if provider != PROVIDERS[self.kind]:
             raise OSError(errno.ENODEV, f"its provider is {provider[:40]!r}")
@@ -117,14 +117,14 @@ def _read(path: Path) -> bytes:
 
 def _certificates(table: bytes) -> tuple[bytes, ...]:
     """Return the files of AMD's certificate table. Each row has a GUID, an offset and a size; zeros end the rows."""
-    found: list[bytes] = []
+    certificates: list[bytes] = []
     for row in range(min(16, len(table) // 24)):
         guid, offset, size = struct.unpack_from("<16sII", table, 24 * row)
         if not any(guid):
             break
         if size and offset + size <= len(table):
-            found.append(table[offset : offset + size])
-    return tuple(found)
+            certificates.append(table[offset : offset + size])
+    return tuple(certificates)
 
 
 def _event_log() -> bytes:
@@ -154,7 +154,7 @@ class Program:
 
     def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:  # noqa: ARG002
         try:
-            return _bounded(Quoted(report=self._printed(nonce)), self.program)
+            return _bounded(Quoted(report=self._run(nonce)), self.program)
         except (OSError, subprocess.TimeoutExpired) as error:
             reason = error.strerror if isinstance(error, OSError) else "it did not end in time"
             raise ConfigError(
@@ -162,7 +162,7 @@ class Program:
                 f"nonce in hex as its one argument, print the evidence, and exit with 0 within {PROGRAM_S:g} s."
             ) from error
 
-    def _printed(self, nonce: bytes) -> bytes:
+    def _run(self, nonce: bytes) -> bytes:
         deadline, printed, words = time.monotonic() + PROGRAM_S, b"", [self.program, nonce.hex()]
         child = subprocess.Popen(words, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
         with child:

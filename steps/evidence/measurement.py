@@ -140,7 +140,7 @@ class CodeMeasurement:
 
     def changed_source(self) -> str:
         """A file of the outputs' sources that was changed, added or removed; else empty."""
-        return max((each() for each in self.sources), default="")
+        return max((changed_file() for changed_file in self.sources), default="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +195,7 @@ def real_place(file: str) -> str:
 @functools.cache
 def _real_file(file: str) -> str:
     folder, _, name = file.rpartition(os.sep)
-    return f"{_real(folder or os.sep).rstrip(os.sep)}{os.sep}{name}"
+    return f"{_real_folder(folder or os.sep).rstrip(os.sep)}{os.sep}{name}"
 
 
 def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | None = None) -> CodeMeasurement:
@@ -218,17 +218,17 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
     files = code_files(root, loaded)
     loaded = loaded.intersection(files)
     words = set(_COMPUTED) if not loaded and not cells else _words_of("\n".join(cells or ()).encode())
-    found = _hashed(root, [files[name] for name in loaded], words)
+    digests = _hashed(root, [files[name] for name in loaded], words)
     if words & _NEW_PROCESSES:
         words.update(*(_name_words(root, files[name]) for name in loaded))
         loaded = frozenset[str]()
     known = frozenset(words)
     later = _mentioned(root, files, loaded, words)
-    own = measure_cells(cells) if cells is not None else ""
-    beside = {CELLS: bytes.fromhex(own)} if own else {}
-    used = _listed({**found, **later, **beside})
+    cells_digest = measure_cells(cells) if cells is not None else ""
+    beside = {CELLS: bytes.fromhex(cells_digest)} if cells_digest else {}
+    used = _listed({**digests, **later, **beside})
     whole = _listed({**_hashed(root, files.values(), None), **beside})
-    return CodeMeasurement(root, *used, own, whole, loaded, known, later)
+    return CodeMeasurement(root, *used, cells_digest, whole, loaded, known, later)
 
 
 def _listed(files: Mapping[str, bytes]) -> tuple[str, int]:
@@ -283,7 +283,7 @@ def measure_distributions(
     Raises:
         ConfigError: a RECORD cannot be read, or there are more distributions than a process has.
     """
-    found: set[tuple[str, str, bytes]] = set()
+    recorded: set[tuple[str, str, bytes]] = set()
     edited: set[tuple[str, str, bytes]] = set()
     try:
         for place in dict.fromkeys(os.path.realpath(entry or ".") for entry in search_path):
@@ -292,14 +292,14 @@ def measure_distributions(
             installed = _Installed(place, suspects)
             for entry in os.scandir(place):
                 if entry.name.endswith(".dist-info") and entry.is_dir():
-                    found.add(_distribution(Path(entry.path), installed))
-                    if len(found) > DISTRIBUTIONS_MAX:
+                    recorded.add(_distribution(Path(entry.path), installed))
+                    if len(recorded) > DISTRIBUTIONS_MAX:
                         raise ConfigError(f"more than {DISTRIBUTIONS_MAX} distributions on the import path")
             edited.update(installed.edited())
     except OSError as exc:
         raise ConfigError(f"the installed distributions cannot be measured: {exc}") from exc
-    listed: list[list[str | bytes]] = [list(row) for row in sorted(found | edited)]
-    return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(found))
+    listed: list[list[str | bytes]] = [list(row) for row in sorted(recorded | edited)]
+    return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(recorded))
 
 
 @dataclass(slots=True)
@@ -314,11 +314,11 @@ class _Installed:
     def look_at(self, name: str, size: str, recorded_ns: int) -> None:
         path = f"{self.place}/{name}"
         try:
-            found = os.stat(path)  # noqa: PTH116  # ten thousand files
+            status = os.stat(path)  # noqa: PTH116  # ten thousand files
         except (OSError, ValueError):
             # Slim images leave files out.
             return
-        if found.st_mtime_ns > recorded_ns or size != str(found.st_size) or path in self.suspects:
+        if status.st_mtime_ns > recorded_ns or size != str(status.st_size) or path in self.suspects:
             self.doubted.add(name)
 
     def edited(self) -> Iterator[tuple[str, str, bytes]]:
@@ -354,8 +354,8 @@ def pass_on_distributions() -> None:
     """
     if not own_distributions.cache_info().currsize:
         at_ns, records = time.time_ns() - COARSE_NS, _state_of_records()
-        own = own_distributions()
-        os.environ[MEASURED_VARIABLE] = f"{records} {at_ns} {own.digest} {own.count}"
+        measured = own_distributions()
+        os.environ[MEASURED_VARIABLE] = f"{records} {at_ns} {measured.digest} {measured.count}"
 
 
 def take_over_distributions() -> None:
@@ -386,7 +386,7 @@ def is_touched(path: str, since_ns: int) -> bool:
         return os.stat(path).st_ctime_ns >= since_ns  # noqa: PTH116  # thousands of files
     except OSError:
         # A file that was gone before is no change, but only its folder has a time.
-        folder = next(each for each in Path(path).parents if each.is_dir())
+        folder = next(parent for parent in Path(path).parents if parent.is_dir())
         return folder.stat().st_ctime_ns >= since_ns
 
 
@@ -406,7 +406,7 @@ def measure_context(code: CodeMeasurement) -> ContextForm:
         code=digest,
         code_files=files,
         lock=_lock_of(code.root),
-        image=_image(),
+        image=_image_digest(),
     )
 
 
@@ -424,19 +424,19 @@ def _lock_of(root: Path) -> str:
     return ""
 
 
-def _image() -> str:
+def _image_digest() -> str:
     """The digest of the container image that the operator names; empty if there is none.
 
     Raises:
         ConfigError: the variable holds no digest.
     """
     named = os.environ.get(IMAGE_VARIABLE, "").strip()
-    found = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
-    if named and found is None:
+    match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
+    if named and match is None:
         raise ConfigError(
             f"{IMAGE_VARIABLE} has to end with the digest of the image: NAME@sha256:HEX. A tag can move"
         )
-    return found[1] if found is not None else ""
+    return match[1] if match is not None else ""
 
 
 def _digest(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
@@ -462,7 +462,7 @@ def module_files() -> frozenset[str]:
 
 def _loaded(root: Path, main: Path | None) -> frozenset[str]:
     """The files below a directory that this process has loaded as modules, by their path from there."""
-    base = f"{_real(str(root.absolute()))}{os.sep}"
+    base = f"{_real_folder(str(root.absolute()))}{os.sep}"
     loaded = _below(base, _real_places(module_files()))
     return loaded | _below.__wrapped__(base, frozenset({real_place(str(main))})) if main else loaded
 
@@ -473,12 +473,12 @@ def _below(base: str, places: frozenset[str]) -> frozenset[str]:
 
 
 @functools.cache
-def _real(folder: str) -> str:
+def _real_folder(folder: str) -> str:
     """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
     parent, _, name = folder.rpartition(os.sep)
     if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # hundreds
         return os.path.realpath(folder)
-    return f"{_real(parent).rstrip(os.sep)}{os.sep}{name}"
+    return f"{_real_folder(parent).rstrip(os.sep)}{os.sep}{name}"
 
 
 def _mentioned(
@@ -489,12 +489,12 @@ def _mentioned(
     `words` are those of the code so far. The words of the files are added.
     """
     left = {name: path for name, path in files.items() if name not in loaded}
-    found: dict[str, bytes] = {}
+    digests: dict[str, bytes] = {}
     while now := [
         name for name, path in left.items() if words & _COMPUTED or _name_words(root, path) <= words
     ]:
-        found |= _hashed(root, [left.pop(name) for name in now], words)
-    return found
+        digests |= _hashed(root, [left.pop(name) for name in now], words)
+    return digests
 
 
 def _hashed(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
@@ -538,7 +538,7 @@ def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes
     size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:
         raise ConfigError(f"{record} has {size} bytes where at most {RECORD_BYTES_MAX} are allowed")
-    own = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
+    metadata = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
     rows: list[str] = []
     for line in record.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         named, _, length = line.rpartition(",")
@@ -546,7 +546,7 @@ def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes
         path = path.strip('"')
         if path.startswith(("..", "/")) or "__pycache__" in path:
             continue
-        if path.startswith(f"{info_name}/") and path not in own:
+        if path.startswith(f"{info_name}/") and path not in metadata:
             continue
         rows.append(f"{path},{rest}\n")
         if path.endswith(_INSTALLED_CODE) and rest.startswith("sha256="):

@@ -99,9 +99,9 @@ def text_of(path: str) -> Text:
         return text
 
     parts = _ASIDE.split(whole)
-    text.strings = [each.strip(each[0]) if each[0] != "#" else "" for each in parts[1::2]]
-    parts[1::2] = [f'"{at}"' if each[0] != "#" else "" for at, each in enumerate(parts[1::2])]
-    for at in [at for at, each in enumerate(text.strings) if "." in each and _WHOLE_FILE.fullmatch(each)]:
+    text.strings = [part.strip(part[0]) if part[0] != "#" else "" for part in parts[1::2]]
+    parts[1::2] = [f'"{at}"' if part[0] != "#" else "" for at, part in enumerate(parts[1::2])]
+    for at in [at for at, name in enumerate(text.strings) if "." in name and _WHOLE_FILE.fullmatch(name)]:
         parts[2 * at + 1] = f'"{at}f"'
     text.code = "".join(parts).replace("\\\n", " ")
     _read_imports(text)
@@ -146,12 +146,12 @@ def _read_paths(text: Text) -> None:
     if 'f"' in text.code:
         # In `here / "sql" / "a.sql"`, the first string does not stand for the whole folder.
         strings = set(strings_in(text, _JOINED.sub("", text.code)))
-        strings.update("/".join(strings_in(text, each)) for each in _JOINED.findall(text.code))
+        strings.update("/".join(strings_in(text, joined)) for joined in _JOINED.findall(text.code))
     for string in strings:
         if "." in string:
             # Sentences in docstrings and messages name Python files that never run.
             is_prose = " " in string and "python" not in string
-            named = [each for each in _FILE.findall(string) if not (is_prose and each.endswith(".py"))]
+            named = [file for file in _FILE.findall(string) if not (is_prose and file.endswith(".py"))]
             text.paths.update(named)
         if string and " " not in string and "\n" not in string:
             text.paths.add(string)
@@ -177,8 +177,8 @@ def _read_statements(text: Text) -> None:
         name, callee = bound[1] or bound[2], bound[3] or ""
         value = "" if bound[1] else statement[bound.start(3) :]
         text.acts |= bool(value and (_PATCHES.search(value) or ";" in value))
-        unknown = [each for each in decorators if not (_ASSET.match(each) or _OTHER.match(each))]
-        text.acts |= any("register" in each.partition("(")[0] for each in unknown)
+        unknown = [line for line in decorators if not (_ASSET.match(line) or _OTHER.match(line))]
+        text.acts |= any("register" in line.partition("(")[0] for line in unknown)
         text.hands_to.update(re.findall(r"\w+", " ".join([*unknown, *re.findall(r"([\w.]+)\(", value)])))
         text.may_make |= bool(unknown) or (
             "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
@@ -188,7 +188,7 @@ def _read_statements(text: Text) -> None:
         if any(map(_ASSET.match, decorators)):
             text.assets[name] = "".join(decorators)
         is_list = value.startswith("[") and {""} < {"", *re.findall(r"\w+", value)} <= {"", *text.definitions}
-        is_graph = any("graph_" in each for each in unknown)
+        is_graph = any("graph_" in line for line in unknown)
         if (
             len(unknown) < len(decorators)
             or is_graph

@@ -50,7 +50,7 @@ def form_of(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
             if id(file_list) not in by_id:
                 by_id[id(file_list)] = by_content.setdefault(frozenset(file_list.items()), len(form.lists))
                 form.lists.extend([file_list] if len(by_content) > len(form.lists) else [])
-        form.assets[asset] = sorted({by_id[id(each)] for each in lists})
+        form.assets[asset] = sorted({by_id[id(files)] for files in lists})
     return form
 
 
@@ -58,8 +58,8 @@ def with_sources(
     form: StepForm, code: CodeMeasurement, sources: Mapping[str, Source]
 ) -> tuple[StepForm, CodeMeasurement]:
     """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
-    listed = form_of({name: each.lists for name, each in sources.items()})
-    watched = list(dict.fromkeys(each.changed for each in sources.values()))
+    listed = form_of({name: source.lists for name, source in sources.items()})
+    watched = list(dict.fromkeys(source.changed for source in sources.values()))
     return replace(form, sources=listed), replace(code, sources=watched)
 
 
@@ -120,19 +120,19 @@ class Code:
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.text(path).code
         codes, pattern = (
-            [self.text(each).code for each in users],
+            [self.text(user).code for user in users],
             rf"{re.escape(alias)}\.(\w+)" if not name else r"\w+",
         )
         taken = {word for code in codes if name or f"{alias}." in code for word in re.findall(pattern, code)}
         return bool(
-            (taken - defined) & {*self.text(target).others, *(each[2] for each in self.edges(target))}
+            (taken - defined) & {*self.text(target).others, *(inner[2] for inner in self.edges(target))}
         )
 
     @cached_property
     def makers(self) -> set[str]:
         """The files that may make assets in other ways than by a decorator: through factories, graphs or YAML."""
-        found = {path for path in self.reachable if self.text(path).may_make}
-        return found.union(path for path in self.discovered if not path.endswith(".py")) - self.shared
+        modules = {path for path in self.reachable if self.text(path).may_make}
+        return modules.union(path for path in self.discovered if not path.endswith(".py")) - self.shared
 
     def made_by(self, functions: Collection[tuple[str, str]]) -> Source:
         """The source of a definition that runs these functions, each given by its file and its qualified name."""
@@ -157,21 +157,21 @@ class Code:
     @cached_property
     def _registering(self) -> dict[str, set[str]]:
         """The files whose import hands code to other files, each with those of them that may keep it."""
-        keeping = cache(self._keeping)
-        found = {
+        keeping = cache(self._registries_behind)
+        registries = {
             path: {
-                each
+                file
                 for edge in self.edges(path)
                 if edge[2] in handed or edge[1] == "*"
-                for each in keeping(edge[0])
+                for file in keeping(edge[0])
             }
             for path in self.reachable - self.shared
             if (handed := self.text(path).hands_to)
         }
-        return {path: kept for path, kept in found.items() if kept}
+        return {path: kept for path, kept in registries.items() if kept}
 
-    def _keeping(self, path: str) -> set[str]:
-        return {each for each in self.own([path]) if self.text(each).keeps}
+    def _registries_behind(self, path: str) -> set[str]:
+        return {file for file in self.own([path]) if self.text(file).keeps}
 
     @cached_property
     def _made(self) -> set[str]:
@@ -191,10 +191,10 @@ class Code:
 
     def _definitions(self, path: str) -> set[str]:
         text = self.text(path)
-        made = (
+        from_factories = (
             n for n, value in text.others.items() if self._factories.intersection(re.findall(r"\w+", value))
         )
-        return text.definitions.union(made)
+        return text.definitions.union(from_factories)
 
     def _listed(self, files: Iterable[str]) -> dict[str, str]:
         return {os.path.relpath(path, self.root): self.text(path).digest for path in sorted(files)}
@@ -205,27 +205,27 @@ class Code:
     def _changed(self, files: set[str]) -> str:
         """A file that was changed, added or removed. The process does not read a module again that it had loaded."""
         entries, below = cache(_entries), cache(_below)
-        found = {
-            each for path in files for each in self._files_named(path, entries, below) ^ self._named(path)
+        changed = {
+            file for path in files for file in self._files_named(path, entries, below) ^ self._named(path)
         }
         for path in files - self._loaded:
             with contextlib.suppress(OSError):
                 if text_of(path).digest == self.text(path).digest:
                     continue
-            found.add(path)
-        return os.path.relpath(min(found), self.root) if found else ""
+            changed.add(path)
+        return os.path.relpath(min(changed), self.root) if changed else ""
 
     def _closure(self, roots: Iterable[str], follow: Callable[[str], Iterable[str]]) -> set[str]:
         files, new = set[str](), set(roots)
         while new:
             files |= new
-            new = {each for path in new for each in follow(path)} - files
+            new = {file for path in new for file in follow(path)} - files
         return files
 
     def _with_packages(self, files: set[str]) -> set[str]:
         folders = {os.path.dirname(path) for path in files if path.endswith(".py")}
-        above = {each for folder in folders for each in self._upwards(folder) if each != self.root}
-        return files.union(each + _INIT for each in above | folders if "__init__.py" in self._entries(each))
+        above = {parent for folder in folders for parent in self._upwards(folder) if parent != self.root}
+        return files.union(path + _INIT for path in above | folders if "__init__.py" in self._entries(path))
 
     def _upwards(self, folder: str) -> Iterator[str]:
         """A folder, and those above it inside of the project."""
@@ -236,23 +236,23 @@ class Code:
     def _loaded_by(self, path: str) -> set[str]:
         """The files that a process may load with a file, also by Dagster's search of packages."""
         text, folder = self.text(path), os.path.dirname(path)
-        found = self._with_packages({path}).union(edge[0] for edge in self.edges(path))
+        files = self._with_packages({path}).union(edge[0] for edge in self.edges(path))
         if "*.py" in text.paths or "sys.path" in text.code:
-            found.update(each for each in self._named(path) if each.endswith(".py"))
+            files.update(file for file in self._named(path) if file.endswith(".py"))
         if any(word in text.code for word in _DISCOVERS):
-            modules = [f"{each}.{name}" for each, name, _ in text.imports] + text.strings + ["defs", ".defs"]
-            places = {self._module(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", each)) for each in modules}
-            places |= {f"{folder}/{each}" for each in text.paths & self._entries(folder)}
-            below = {each for place in places - {"", folder} for each in self._below(place)}
-            below = {each for each in below or self._below(folder) if each.endswith((".py", ".yaml", ".yml"))}
+            modules = [f"{base}.{name}" for base, name, _ in text.imports] + text.strings + ["defs", ".defs"]
+            places = {self._module(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", name)) for name in modules}
+            places |= {f"{folder}/{name}" for name in text.paths & self._entries(folder)}
+            below = {file for place in places - {"", folder} for file in self._below(place)}
+            below = {file for file in below or self._below(folder) if file.endswith((".py", ".yaml", ".yml"))}
             self.discovered |= below
-            found |= below
-        return found
+            files |= below
+        return files
 
     def _edges(self, path: str) -> list[tuple[str, str, str]]:
         """The files that a file imports, each with the name that it takes or nothing, and the name that it binds."""
         text, folder, edges = self.text(path), os.path.dirname(path), list[tuple[str, str, str]]()
-        classes = [each.rpartition(".")[::2] for each in text.strings] if path.endswith("/defs.yaml") else []
+        classes = [word.rpartition(".")[::2] for word in text.strings] if path.endswith("/defs.yaml") else []
         for module, name, alias in [*text.imports, *((module, name, "") for module, name in classes)]:
             if place := self._module(folder, module):
                 if name and (inner := self._file(f"{place}/{name}")):
@@ -307,29 +307,29 @@ class Code:
         climbs = "parent" in text.code or "dirname" in text.code
         further = [above] if climbs and not self._is_alone and _CLIMBS.search(text.code) else []
         modules = (self._find_module(bases[0], name) for name in text.runs)
-        exact, loose = {self._file(each) for each in modules if each} - {""}, set[str]()
+        exact, loose = {self._file(module) for module in modules if module} - {""}, set[str]()
         near = {name for base in bases + further for name in text.paths & entries(base)}
-        for named in near.union(each for each in text.paths if "." in each or "/" in each):
+        for named in near.union(word for word in text.paths if "." in word or "/" in word):
             is_file, fixed = named.endswith(SUFFIXES), re.sub(r"[^/]*[{}*%?\]].*", "", named).lstrip("/")
             places = [
                 os.path.normpath(f"{base}/{fixed}")
                 for base in ([*bases, above] if is_file and "/" in fixed else bases + further)
                 if fixed.startswith("..") or fixed.partition("/")[0] in entries(base)
             ]
-            places = [each for each in places if not f"{self._home}/".startswith(f"{each.rstrip('/')}/")]
-            exact.update(files := [each for each in places if is_file and os.path.isfile(each)])
+            places = [place for place in places if not f"{self._home}/".startswith(f"{place.rstrip('/')}/")]
+            exact.update(files := [place for place in places if is_file and os.path.isfile(place)])
             runs_any = "sys.path" in text.code or named.endswith(".py")
-            loose.update(f for each in places for f in below(each) if runs_any or not f.endswith(".py"))
+            loose.update(f for place in places for f in below(place) if runs_any or not f.endswith(".py"))
             if is_file and not files:
                 name = named.rpartition("/")[2]
                 ending = f"/{name}" if re.fullmatch(r"\w[\w.-]*", name) else name[name.rfind(".") :]
-                loose.update(each for each in below(self._home) if each.endswith(ending))
-        if any(each.endswith("/dbt_project.yml") for each in loose) and self._has_dbt():
+                loose.update(file for file in below(self._home) if file.endswith(ending))
+        if any(file.endswith("/dbt_project.yml") for file in loose) and self._has_dbt():
             # Each model has its own source.
             dbt = tuple(
-                each.removesuffix("dbt_project.yml") for each in loose if each.endswith("/dbt_project.yml")
+                file.removesuffix("dbt_project.yml") for file in loose if file.endswith("/dbt_project.yml")
             )
-            loose = {each for each in loose if not each.startswith(dbt)}
+            loose = {file for file in loose if not file.startswith(dbt)}
         return exact | loose
 
     def _has_dbt(self) -> bool:

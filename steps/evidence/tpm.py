@@ -269,7 +269,7 @@ def connected(path: Path) -> Generator[Connection]:
         ) from error
 
 
-def _given(file: Path) -> tuple[int, bytes]:
+def _read_certificate(file: Path) -> tuple[int, bytes]:
     """Read a certificate from the maker's service. Return the index whose template its key has, and its DER."""
     try:
         with file.open("rb") as opened:
@@ -296,7 +296,7 @@ class Tpm:
     certificate_file: Path | None = None
 
     def _certificate(self, tpm: Connection) -> tuple[int, bytes]:
-        return _given(self.certificate_file) if self.certificate_file else tpm.certificate()
+        return _read_certificate(self.certificate_file) if self.certificate_file else tpm.certificate()
 
     def identity(self) -> tuple[bytes, bytes]:
         with connected(self.path) as tpm:
@@ -309,8 +309,8 @@ class Tpm:
             opened: list[bytes | None] = []
             if certificate and wrapped:
                 parent = tpm.endorsement_key(index, certificate)
-                fitting = (one for one in wrapped if len(one) <= WRAPPED_BYTES_MAX)
-                opened = [tpm.unwrapped(key, parent, one, is_high=index >= HIGH_FROM) for one in fitting]
+                fitting = (blob for blob in wrapped if len(blob) <= WRAPPED_BYTES_MAX)
+                opened = [tpm.unwrapped(key, parent, blob, is_high=index >= HIGH_FROM) for blob in fitting]
             certificates = tuple(filter(None, (certificate, tpm.authorities()))) if certificate else ()
             for _ in range(QUOTES_MAX):
                 registers = tpm.registers()

@@ -76,24 +76,24 @@ def run_command(
         output: file descriptor for the standard output of the command, if it is not that of this process.
     """
     adopts = _adopts()
-    with _passing_on() as signals, _looking(adopts=adopts) as (inherited, is_left):
+    with _passing_on() as signals, _leftover_check(adopts=adopts) as (inherited, is_left):
         process = subprocess.Popen(  # noqa: S603  the command is what the caller asks for
             list(command), env={**os.environ, **variables}, stdout=output, pass_fds=inherited
         )
         signals.begun(process)
-        status = _status_of(process, signals, adopts=adopts)
+        status = _wait_for_exit(process, signals, adopts=adopts)
         if status != 0:
             return CommandExit(SIGNALLED - status if status < 0 else status)
-        left = _lasts(is_left, signals, _UNSAID_S)
+        left = _remain_after(is_left, signals, _UNSAID_S)
         if left and not signals.late:
             say(
                 f"processes that the command started are still running: waiting for them, {LEFT_WAIT_S:g} s at most"
             )
-            left = _lasts(is_left, signals, LEFT_WAIT_S)
+            left = _remain_after(is_left, signals, LEFT_WAIT_S)
         return CommandExit(0, left)
 
 
-def _lasts(is_left: Callable[[], bool], signals: _Signals, wait_s: float) -> bool:
+def _remain_after(is_left: Callable[[], bool], signals: _Signals, wait_s: float) -> bool:
     """Whether processes are still left when the time is up, or when a signal ends the wait."""
     deadline = time.monotonic() + wait_s
     while is_left():
@@ -104,7 +104,7 @@ def _lasts(is_left: Callable[[], bool], signals: _Signals, wait_s: float) -> boo
 
 
 @contextmanager
-def _looking(*, adopts: bool) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
+def _leftover_check(*, adopts: bool) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
     """The file descriptors that the command must inherit, and a check whether it left processes running."""
     if adopts:
         yield (), _has_children
@@ -135,7 +135,7 @@ def _adopts() -> bool:
     return adopted == 0
 
 
-def _status_of(process: subprocess.Popen[bytes], signals: _Signals, *, adopts: bool) -> int:
+def _wait_for_exit(process: subprocess.Popen[bytes], signals: _Signals, *, adopts: bool) -> int:
     """Wait for a command, and return its exit status.
 
     Adopted processes that end before it are reaped. Otherwise a command that waits for one of them to disappear would
@@ -223,11 +223,11 @@ def _passing_on() -> Generator[_Signals, None, None]:
     before = {number: signal.signal(number, signals.passed) for number in heard}
     # Some programs start others with SIGCHLD ignored. Then the system would report no exit status of the command.
     before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, _wake)
-    told_before = signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+    wakeup_before = signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
     try:
         yield signals
     finally:
-        signal.set_wakeup_fd(told_before)
+        signal.set_wakeup_fd(wakeup_before)
         for number, handler in before.items():
             signal.signal(number, handler)
         os.close(woken)

@@ -175,9 +175,9 @@ class _Process:
             finish_recorded(self.client, store.own(output.asset, (output.asset,)), output.partition)
         form = self._form(measured)
         if not (lacking := unreviewable(plan.command, Path(plan.folder), measured.source)):
-            made = {each.asset: [0, 1] for each in form.outputs}
-            form = replace(form, sources=SourcesForm(measured.source, made))
-        answer = decided(self.client, form, plan.wait_s, self._tell, Path(plan.folder))
+            lists = {output.asset: [0, 1] for output in form.outputs}
+            form = replace(form, sources=SourcesForm(measured.source, lists))
+        answer = decided(self.client, form, plan.wait_s, self._say_waiting, Path(plan.folder))
         if lacking and any(need.code == "code_review" for need in answer.needs):
             self.say(f"no review can count for this command, because {lacking}")
         report = self._report(answer)
@@ -190,10 +190,10 @@ class _Process:
             self._work(course, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
-            self._tell_node(form, exc.cause.in_words(), [exc.cause.code])
+            self._say_refused(form, exc.cause.in_words(), [exc.cause.code])
         except StepError as exc:
             if exc.is_local:
-                self._tell_node(form, str(exc), exc.codes)
+                self._say_refused(form, str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
@@ -201,7 +201,7 @@ class _Process:
             report.intent, report.needs = exc.intent or report.intent, exc.needs
         return report
 
-    def _tell_node(self, form: StepForm, words: str, codes: list[str]) -> None:
+    def _say_refused(self, form: StepForm, words: str, codes: list[str]) -> None:
         """Say why a permitted command was not started, for `comity why`."""
         assets = sorted({output.asset for output in form.outputs})
         say_refused(PatientClient(self.client, 0.0), RefusalForm(form.run, form.step, assets, words, codes))
@@ -213,7 +213,7 @@ class _Process:
             StepError, UnwritableError: the command is not started, or a copy of a column stops all outputs.
         """
         plan, permitted = self.plan, self._all_permitted(course)
-        course.sealable.update(each.asset for each in permitted.values())
+        course.sealable.update(output.asset for output in permitted.values())
         near = plan.path(next(iter(plan.outputs.values())).file)
         with contextlib.ExitStack() as folders:
 
@@ -221,10 +221,10 @@ class _Process:
             def folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
                 return folders.enter_context(work_folder(None if is_sealed else near))
 
-            variables = self._inputs(folder, course, report)
+            variables = self._copy_inputs(folder, course, report)
             places = {
-                name: laid(folder(course.has_sealed), "outputs", name, plan.path(each.file))
-                for name, each in plan.outputs.items()
+                name: laid(folder(course.has_sealed), "outputs", name, plan.path(planned.file))
+                for name, planned in plan.outputs.items()
             }
             variables |= {_variable_of(name): str(place) for name, place in places.items()}
             course.start(list(permitted.values()), has_read=bool(report.inputs))
@@ -247,16 +247,16 @@ class _Process:
             report.outcome, report.causes = course.answer.outcome, list(course.answer.causes)
             report.intent, report.permit = course.answer.intent, course.answer.permit
             for output in outputs:
-                made = report.outputs[output.name]
+                entry = report.outputs[output.name]
                 try:
                     if output.name in permitted:
-                        output.settle(course, made)
+                        output.settle(course, entry)
                     else:
-                        output.put_plain(made)
+                        output.put_plain(entry)
                 except FileError as exc:
                     # The other outputs are still settled and reported.
-                    made.causes.append(_cause_of(exc))
-        if codes := [cause.code for made in report.outputs.values() for cause in made.causes]:
+                    entry.causes.append(_cause_of(exc))
+        if codes := [cause.code for entry in report.outputs.values() for cause in entry.causes]:
             course.say_failed(codes)
 
     def _report(self, answer: StepAnswer) -> ProcessReport:
@@ -272,8 +272,8 @@ class _Process:
             needs=list(answer.needs),
             votes=dict(answer.votes),
             outputs={
-                name: MadeOutput(each.asset, str(plan.store(each).file_in(kept_in(answer))))
-                for name, each in plan.outputs.items()
+                name: MadeOutput(output.asset, str(plan.store(output).file_in(kept_in(answer))))
+                for name, output in plan.outputs.items()
             },
         )
 
@@ -288,18 +288,18 @@ class _Process:
             code=measured.digest,
             outputs=[
                 OutputForm(
-                    each.asset,
-                    each.partition,
-                    list(each.columns) if each.columns is not None else None,
-                    each.stated_type,
-                    reversible=each.versions > 0,
+                    output.asset,
+                    output.partition,
+                    list(output.columns) if output.columns is not None else None,
+                    output.stated_type,
+                    reversible=output.versions > 0,
                     isolates=True,
-                    samples=each.format != "file",
-                    external_effect=each.external_effect,
+                    samples=output.format != "file",
+                    external_effect=output.external_effect,
                 )
-                for each in plan.outputs.values()
+                for output in plan.outputs.values()
             ],
-            inputs=[InputForm(each.asset, each.partition) for each in plan.inputs.values()],
+            inputs=[InputForm(entry.asset, entry.partition) for entry in plan.inputs.values()],
             location=plan.location,
             revision=plan.revision,
             purpose=plan.purpose,
@@ -310,7 +310,7 @@ class _Process:
             together=True,
         )
 
-    def _tell(self, answer: StepAnswer, needs: str, _left_s: float) -> None:
+    def _say_waiting(self, answer: StepAnswer, needs: str, _left_s: float) -> None:
         needs = needs if answer.outcome == "defer" else "a reachable quorum"
         self.say(f"intent {answer.intent[:16]} waits for {needs}")
 
@@ -329,7 +329,7 @@ class _Process:
                 require_met_by_work(output)
         return permitted
 
-    def _inputs(
+    def _copy_inputs(
         self, folder: Callable[[bool], Path], course: Course, report: ProcessReport
     ) -> dict[str, str]:
         """Verify the inputs, and copy them for the process. Returns the environment variables with their paths.
@@ -342,8 +342,8 @@ class _Process:
             store = self.plan.store(planned)
             if planned.partners or course.verifies(planned.asset):
                 asset = store.input(planned.asset, (planned.asset,), partners=planned.partners)
-                found = course.read(asset, planned.partition)
-                report.inputs[name], file = found.actuation, found.content
+                version = course.read(asset, planned.partition)
+                report.inputs[name], file = version.actuation, version.content
             elif (plain := read_whole(store.file)) is not None:
                 file = FormattedFile(plain, store.form)
             else:
@@ -358,12 +358,12 @@ class _Process:
         """The environment variables that describe the permit."""
         allowed = {
             name: {
-                "mode": each.mode,
-                "columns": each.columns,
-                "all_columns": each.all_columns,
-                "obligations": [{"code": term.code, **term.parameters} for term in each.obligations],
+                "mode": output.mode,
+                "columns": output.columns,
+                "all_columns": output.all_columns,
+                "obligations": [{"code": term.code, **term.parameters} for term in output.obligations],
             }
-            for name, each in permitted.items()
+            for name, output in permitted.items()
         }
         return {
             "COMITY_INTENT": answer.intent,
@@ -393,29 +393,29 @@ class _Output:
             advise(course.client, self.planned.asset, lambda: self.store.described(written))
         course.compare(self.planned.asset, written, self.store.described)
 
-    def put_plain(self, made: MadeOutput) -> None:
+    def put_plain(self, report: MadeOutput) -> None:
         """Put an output in place that no policy covers. It gets no record.
 
         Raises:
             FileError: a process may still write it, or the disk refuses.
         """
         self._require_finished()
-        found = read_file(self.place)
-        if found is None:
-            made.causes.append(self._not_written(self.planned.asset))
+        file = read_file(self.place)
+        if file is None:
+            report.causes.append(self._not_written(self.planned.asset))
             return
-        AssetFolder(self.store.file.parent, shared=False).write(self.store.file, found.data)
-        made.became = "ungoverned"
+        AssetFolder(self.store.file.parent, shared=False).write(self.store.file, file.data)
+        report.became = "ungoverned"
 
-    def settle(self, course: Course, made: MadeOutput) -> None:
-        """Take an output through the rest of the course, and say in `made` what became of it, also after an error.
+    def settle(self, course: Course, report: MadeOutput) -> None:
+        """Take an output through the rest of the course, and say in `report` what became of it, also after an error.
 
         Raises:
             FileError: the disk refuses.
         """
         permitted = course.permitted(self.planned.asset, self.planned.partition)
         if not (self.left or os.path.lexists(self.place)):
-            made.causes.append(self._not_written(permitted.asset))
+            report.causes.append(self._not_written(permitted.asset))
             return
         output = _WrittenOutput(course, self)
         course.compared_ahead.add(self.planned.asset)
@@ -423,14 +423,14 @@ class _Output:
             self._require_finished()
             output.hand_over()
         except UnwritableError as exc:
-            made.causes.append(exc.cause)
+            report.causes.append(exc.cause)
             return
         except FileError as exc:
             # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
-            made.became, made.causes = "discarded", [_cause_of(exc)]
+            report.became, report.causes = "discarded", [_cause_of(exc)]
             nothing = MeasuredVersion(hashlib.sha256().hexdigest(), 0, self.planned.stated_type, 0, ())
             with contextlib.suppress(NodeError):
-                course.begun(permitted).discard(nothing, made.causes[0])
+                course.begun(permitted).discard(nothing, report.causes[0])
             return
         (version,) = output.versions
         try:
@@ -438,13 +438,16 @@ class _Output:
                 output.check()
                 output.record()
         except StepError as exc:
-            made.causes += [version.problem.cause] if version.problem and exc.node_error else []
-            made.causes += exc.causes[:1]
+            report.causes += [version.problem.cause] if version.problem and exc.node_error else []
+            report.causes += exc.causes[:1]
         finally:
-            made.became, made.actuation = version.became, version.actuation
+            report.became, report.actuation = version.became, version.actuation
             if version.actuation and (kept := version.restricted) is not None:
-                made.columns_withheld, made.rows_withheld = list(kept.columns_withheld), kept.rows_withheld
-                made.changes = _changes_of(kept, permitted, self.planned)
+                report.columns_withheld, report.rows_withheld = (
+                    list(kept.columns_withheld),
+                    kept.rows_withheld,
+                )
+                report.changes = _change_sentences(kept, permitted, self.planned)
 
     def _require_finished(self) -> None:
         """Check that no process of the command can still write.
@@ -499,30 +502,30 @@ def _table_in(path: Path) -> object:
     return None
 
 
-def _changes_of(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
+def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
     """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
     asset, gone = planned.asset, kept.columns_withheld
     undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]
     others = [name for name in gone if name not in undeclared]
-    said: list[str] = []
+    sentences: list[str] = []
     if undeclared:
-        said.append(f"{_left_out(undeclared)}: not listed in `columns` of the output in the intent file")
+        sentences.append(f"{_left_out(undeclared)}: not listed in `columns` of the output in the intent file")
     if others and permitted.all_columns:
-        said.append(f"{_left_out(others)}: not listed in `columns` of {asset} in the policy")
+        sentences.append(f"{_left_out(others)}: not listed in `columns` of {asset} in the policy")
     elif others:
-        said.append(
+        sentences.append(
             f"{_left_out(others)}: not included in the permit. `comity why {asset}` names the rule. If no rule names a"
             " column, add it to `columns` of the asset in the policy"
         )
-    said += [
-        f"{'1 row is' if each.rows == 1 else f'{each.rows} rows are'} left out: the permit asks for {each.obligation}"
-        f" of {each.column!r}"
-        for each in kept.withheld
+    sentences += [
+        f"{'1 row is' if part.rows == 1 else f'{part.rows} rows are'} left out: the permit asks for {part.obligation}"
+        f" of {part.column!r}"
+        for part in kept.withheld
     ]
-    return said + [
-        f"values of {each.column!r} are replaced: the permit asks for {each.code}"
-        for each in changes_of_columns(kept.table.schema.names, permitted)
-        if each.code not in CONDITIONS
+    return sentences + [
+        f"values of {change.column!r} are replaced: the permit asks for {change.code}"
+        for change in changes_of_columns(kept.table.schema.names, permitted)
+        if change.code not in CONDITIONS
     ]
 
 

@@ -44,10 +44,10 @@ def program_of(command: Sequence[str]) -> Path:
     Raises:
         ConfigError: there is no such program.
     """
-    found = shutil.which(command[0])
-    if found is None:
+    program = shutil.which(command[0])
+    if program is None:
         raise ConfigError(f"{command[0]}: there is no such program, or it may not be run")
-    return Path(found)
+    return Path(program)
 
 
 def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
@@ -84,10 +84,10 @@ def command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -
 def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
     """Why a source evidently lacks the script that its command runs; otherwise an empty text."""
     words = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
-    given = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
+    scripts = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
     code = {os.path.realpath(folder / name) for name in source[1]}
-    if not code or (given and code.isdisjoint(map(os.path.realpath, given))):
-        return f"`code` in the intent file does not name {given[0] if given else 'any file'}"
+    if not code or (scripts and code.isdisjoint(map(os.path.realpath, scripts))):
+        return f"`code` in the intent file does not name {scripts[0] if scripts else 'any file'}"
     return ""
 
 

@@ -233,10 +233,10 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
 def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: str) -> None:
     """Check the settings that say how to read a CSV file."""
     try:
-        given = output.written(Path()) != WrittenFile(Path())
+        has_settings = output.written(Path()) != WrittenFile(Path())
     except ConfigError as exc:
         raise document.error(("outputs", name), str(exc)) from exc
-    if given and output.format != "csv":
+    if has_settings and output.format != "csv":
         raise document.error(
             ("outputs", name), 'separator, encoding, decimal, header and units are for `format = "csv"`'
         )

@@ -36,7 +36,7 @@ def name_problem(asset: str, governed: GovernedAssets | None) -> str:
             f"{asset[:_SHOWN_MAX]!r} is not the name of an asset: write an own asset as 'released' or"
             " 'study/released', and a partner's asset with its member, as 'clinic-north.example/released'"
         )
-    if governed is not None and not governed.name([asset]) and _folded(governed).name([asset.lower()]):
+    if governed is not None and not governed.name([asset]) and _lower_cased(governed).name([asset.lower()]):
         return f"{asset!r} is another asset than the governed one, whose name has other capital letters"
     return ""
 
@@ -53,24 +53,24 @@ def file_problem(
         # Its records may be lost, and those of its earlier versions still there.
         with contextlib.suppress(OSError):
             places += reversed(kept_versions(file))
-    recorded = next((each for each in places if os.path.lexists(sidecar_of(each))), None)
+    recorded = next((place for place in places if os.path.lexists(sidecar_of(place))), None)
     if recorded is None:
         return ""
-    beside, made = sidecar_of(recorded), actuation_beside(recorded)
-    if made is None:
+    beside, body = sidecar_of(recorded), actuation_beside(recorded)
+    if body is None:
         is_covered = governed is None or governed.name([name])
         return (
             ""
             if is_covered or not is_input
             else f"{beside} cannot be read: restore it, or make the file again"
         )
-    asset, (member, _, own) = asset_spelled(name), made.asset.partition("/")
+    asset, (member, _, own_name) = asset_spelled(name), body.asset.partition("/")
     members = _own_members(governed)
-    is_same = asset == made.asset or (asset == own and (member in members or "" in members))
-    if is_same and partition == made.partition:
+    is_same = asset == body.asset or (asset == own_name and (member in members or "" in members))
+    if is_same and partition == body.partition:
         return ""
     return (
-        f"this file is {words_of(made.asset, made.partition)}, according to the records beside it ({beside}): correct"
+        f"this file is {words_of(body.asset, body.partition)}, according to the records beside it ({beside}): correct"
         " `asset`, `partition` or `file`"
     )
 
@@ -94,6 +94,6 @@ def _own_members(governed: GovernedAssets | None) -> set[str]:
     return {governed.member, *governed.namespaces} if governed is not None else {""}
 
 
-def _folded(governed: GovernedAssets) -> GovernedAssets:
+def _lower_cased(governed: GovernedAssets) -> GovernedAssets:
     patterns = [pattern.lower() for pattern in governed.patterns]
     return replace(governed, patterns=patterns, observed=governed.observed.in_lower_case())

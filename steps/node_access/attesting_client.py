@@ -103,30 +103,28 @@ class AttestingClient(NodeClient):
     def _signed(self, form: ActuationForm) -> ActuationForm:
         if self._key is None:
             return form
-        said = output_statement(
+        statement = output_statement(
             form.asset, form.partition, bytes.fromhex(form.digest), form.size, form.bound_by
         )
         return replace(
-            form, signature=self._key.sign(said).signature, also=list(map(self._signed, form.also))
+            form, signature=self._key.sign(statement).signature, also=list(map(self._signed, form.also))
         )
 
     def _attest(self, intent: str, context: ContextForm) -> None:
         """Give evidence in each coalition that decides on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
-        given = self._form.sources if self._form is not None else None
-        own = {digest.hex() for digest in given.digests(given.assets).values()} if given else set[str]()
+        code = self._form.sources if self._form is not None else None
+        digests = {digest.hex() for digest in code.digests(code.assets).values()} if code else set[str]()
         try:
             asked = ChallengesForm(intent, *(device.identity() if device is not None else ()))
-            for binding_parts in self._post("/v1/challenges", asked, list[Challenged]):
-                named, node_key = bytes.fromhex(binding_parts.intent), bytes.fromhex(binding_parts.node_key)
-                answered = [bytes.fromhex(challenge) for challenge in binding_parts.challenges]
-                sources = sorted(own.intersection(binding_parts.sources))
+            for request in self._post("/v1/challenges", asked, list[Challenged]):
+                named, node_key = bytes.fromhex(request.intent), bytes.fromhex(request.node_key)
+                answered = [bytes.fromhex(challenge) for challenge in request.challenges]
+                sources = sorted(digests.intersection(request.sources))
                 measured = context.measurement(map(bytes.fromhex, sources))
                 binding = binding_of(named, node_key, key, measured, answered)
-                quoted = encode(device.quote(binding, binding_parts.wrapped)) if device is not None else b""
-                form = EvidenceForm(
-                    binding_parts.intent, context, binding_parts.challenges, key, quoted, sources
-                )
+                quoted = encode(device.quote(binding, request.wrapped)) if device is not None else b""
+                form = EvidenceForm(request.intent, context, request.challenges, key, quoted, sources)
                 self._post("/v1/evidence", form, EvidenceAnswer)
         except ConfigError as exc:
             raise DeviceFailedError(str(exc)) from exc

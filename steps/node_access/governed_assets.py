@@ -58,17 +58,17 @@ class GovernedAssets:
             for pattern in self.patterns
         )
 
-    def concerns(self, made: Iterable[str], origins: Iterable[str]) -> bool:
+    def concerns(self, outputs: Iterable[str], origins: Iterable[str]) -> bool:
         """Whether policy is enforced for a step, by what it makes and everything that this comes from.
 
         A step runs as before if all that it makes is under observation, whatever it reads.
         """
-        assets = set(made)
+        assets = set(outputs)
         return not self.observes(assets) and self.name(assets.union(origins))
 
-    def observes(self, made: Iterable[str]) -> bool:
+    def observes(self, outputs: Iterable[str]) -> bool:
         """Whether everything that a step makes is under observation."""
-        assets = {asset_spelled(asset) for asset in made}
+        assets = {asset_spelled(asset) for asset in outputs}
         return bool(assets) and all(map(self._observes, assets))
 
     def _observes(self, asset: str) -> bool:
@@ -86,7 +86,7 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
     if home is None:
         return None
     if isinstance(home, WorkerAccess):
-        return _asked_for(home)
+        return _fetch_for_worker(home)
     if isinstance(home, LocalNode):
         if not home.ruled:
             return GovernedAssets("", [EVERYTHING], observed=Observed((EVERYTHING,)))
@@ -106,22 +106,22 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
     if len(data) > BYTES_MAX:
         raise ConfigError(f"{path} is longer than {BYTES_MAX} bytes")
     try:
-        found = msgspec.json.decode(data, type=GovernedAssets)
+        stored = msgspec.json.decode(data, type=GovernedAssets)
     except (msgspec.DecodeError, RecursionError) as exc:
         raise ConfigError(f"{path} is not what a node writes: {exc}") from exc
-    return replace(found, observed=observed if found.signed is None else Observed(found.signed, observed))
+    return replace(stored, observed=observed if stored.signed is None else Observed(stored.signed, observed))
 
 
-def may_govern(home: NodePlace | None, made: Iterable[str], origins: Iterable[str]) -> bool:
+def may_govern(home: NodePlace | None, outputs: Iterable[str], origins: Iterable[str]) -> bool:
     """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
     try:
         governed = read_governed_assets(home)
     except ConfigError:
         return True
-    return governed is None or governed.concerns(made, origins)
+    return governed is None or governed.concerns(outputs, origins)
 
 
-def _asked_for(access: WorkerAccess) -> GovernedAssets:
+def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
     try:
         return governed_at(PatientClient(client_of(access), WORKER_WAIT_S))
     except NodeError as exc:

@@ -117,7 +117,7 @@ def is_local(*, notebook: bool = False) -> bool:
     return not is_named and is_development(os.environ, notebook=notebook)
 
 
-def _overruled() -> str:
+def _why_no_local_node() -> str:
     """Name the variable that keeps a local node from starting, if somebody has asked for one."""
     if os.environ.get(LOCAL_VARIABLE) != "1":
         return ""
@@ -134,7 +134,7 @@ def client_of(place: NodePlace | None, timeout_s: float = TIMEOUT_S) -> NodeClie
             local node does not start.
     """
     if place is None:
-        raise ConfigError(NO_NODE + _overruled())
+        raise ConfigError(NO_NODE + _why_no_local_node())
     if isinstance(place, WorkerAccess):
         return NodeClient.of_worker(place, max(timeout_s, WORKER_TIMEOUT_S))
     if isinstance(place, LocalNode):

@@ -107,20 +107,25 @@ class OutputUnderPermit:
         )
         if self.needs_place(kind) and self.place is None:
             return self.unseen(what)
-        if self._undeclared() and self.place is None and issubclass(kind, NO_ROWS) and self._has_declared():
+        if (
+            self._undeclared()
+            and self.place is None
+            and issubclass(kind, NO_ROWS)
+            and self._allows_declared()
+        ):
             return self.unseen(what)
         if not self.restricts or kind is object or is_held or is_spark_frame(kind):
             return ""
-        said = f"{what}, so nothing can be taken out of it: return a table"
+        why = f"{what}, so nothing can be taken out of it: return a table"
         if kind is NoneType:
-            said += (
+            why += (
                 ". If the function itself leaves that out of a table in a database, name it with comity.Table"
             )
         else:
             from comity.steps.permits.original_types import can_keep, no_restriction_of
 
-            said = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or said
-        return said and f"{self.permitted.asset} may be written only in part, and {said}"
+            why = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or why
+        return why and f"{self.permitted.asset} may be written only in part, and {why}"
 
     def unseen(self, why: str) -> str:
         """The sentence for a result whose columns Comity cannot compare with those of the permit."""
@@ -143,14 +148,14 @@ class OutputUnderPermit:
     def _undeclared(self) -> str:
         """The classed columns that the definition leaves out, in words."""
         declared = set(map(any_case, self.declared))
-        said = [
-            f"the column {name!r} of the class {given}" if name else f"a column of the class {given}"
-            for name, given in self.permitted.ended.items()
+        phrases = [
+            f"the column {name!r} of the class {label}" if name else f"a column of the class {label}"
+            for name, label in self.permitted.ended.items()
             if declared and any_case(name) not in declared
         ]
-        return ", ".join(said[:NAMED_MAX])
+        return ", ".join(phrases[:NAMED_MAX])
 
-    def _has_declared(self) -> bool:
+    def _allows_declared(self) -> bool:
         """Whether the permit allows all that the definition declares."""
         return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
 
@@ -168,9 +173,11 @@ class OutputUnderPermit:
 
     def rules(self) -> str:
         """The reasons for which columns are left out, with the names of their rules."""
-        said = {
-            each.in_words()
-            + (f" (rule {each.rule})" if each.rule and each.rule not in each.in_words() else ""): None
-            for each in self.answer.causes
+        reasons = {
+            cause.in_words()
+            + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.in_words() else ""): None
+            for cause in self.answer.causes
         }
-        return "; ".join(said) or f"the {'definition' if self.is_declared else 'policy'} lists other columns"
+        return (
+            "; ".join(reasons) or f"the {'definition' if self.is_declared else 'policy'} lists other columns"
+        )

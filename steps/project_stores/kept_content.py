@@ -76,16 +76,16 @@ def loaded_content(
     from comity.steps.storage.content_digest import content_digest
     from comity.steps.tables.arrow import is_query, is_reader
 
-    given: Any = value
+    source: Any = value
     if is_spark(type(value)):
         from comity.steps.project_stores.spark_frames import frame_content
 
         return frame_content(value) if is_batch_frame(value) and hashes() else UNBOUND, value
     if is_query(value):
-        frame = given.collect()
+        frame = source.collect()
         return content_digest(frame), frame.lazy()
     if is_reader(value):
-        table = given.read_all()
+        table = source.read_all()
         return content_digest(table), table.to_reader()
     # A value's own class may raise anything.
     with contextlib.suppress(Exception):
@@ -113,7 +113,7 @@ def leads_elsewhere(value: object) -> bool:
             # A value without a pickled form has no digest either, so `content_digest` finds it.
             with contextlib.suppress(Exception):
                 parts = part.__reduce_ex__(4)[1:3]
-        pending += [each for each in parts if type(each) not in _PLAIN]
+        pending += [inner for inner in parts if type(inner) not in _PLAIN]
     return False
 
 
@@ -169,20 +169,20 @@ def file_content(path: AnyPath) -> MeasuredVersion:
     Raises:
         OSError: a file cannot be read.
     """
-    found: dict[str, list[Any]] = {}
+    files: dict[str, list[Any]] = {}
     begins = b""
     for name, file_path in files_below(path):
         with file_path.open("rb") as file:
             begins = file.read(1)
             file.seek(0)
-            found[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
-    size = sum(size for _, size in found.values())
+            files[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
+    size = sum(size for _, size in files.values())
     place = file_dataset(path)
-    if list(found) == [""]:
+    if list(files) == [""]:
         return MeasuredVersion(
-            found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
+            files[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
         )
-    return MeasuredVersion(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER, dataset=place)
+    return MeasuredVersion(hashlib.sha256(pack(files)).hexdigest(), size, FOLDER, dataset=place)
 
 
 def data_at(place: DataPlace, partition: str) -> object:

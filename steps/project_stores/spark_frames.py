@@ -77,8 +77,8 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
         EngineFailedError: Spark fails.
     """
     if frame.isStreaming:
-        said = "a streaming frame of Spark never ends, so Comity cannot check it: use a batch frame"
-        raise unwritable(NOT_ENFORCEABLE, said)
+        text = "a streaming frame of Spark never ends, so Comity cannot check it: use a batch frame"
+        raise unwritable(NOT_ENFORCEABLE, text)
     engine = Spark(frame.sparkSession)
     with engine.shielded("Spark cannot compute the frame", hides=hides), engine.transaction(writes=False):
         yield engine, engine.view(frame)
@@ -89,8 +89,8 @@ def as_query(frame: Any, target: Target) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
     with in_spark(_without_labels(frame), hides=True) as (_, rows):
         if target.engine.dialect != Spark.dialect or target.engine.found((rows,)) is None:
-            said = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
-            raise unwritable("not_a_table", said)
+            text = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
+            raise unwritable("not_a_table", text)
         yield Query(f"select * from {rows}")
 
 
@@ -112,7 +112,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
         try:
             checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
             require_within(checked, permitted)
-            terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
+            terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
             asked = (column for term in terms for column in columns_of(term.parameters, checked.names))
             names = [name for column in asked for name in named(checked.names, column)]
             count, *distinct = checked.counts(names)
@@ -140,7 +140,7 @@ def without_values() -> Generator[None]:
 
 def _without_labels(frame: Any) -> Any:
     """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
-    labelled, quote = {each.name for each in frame.schema if "ml_attr" in each.metadata}, Spark(None).quote
+    labelled, quote = {col.name for col in frame.schema if "ml_attr" in col.metadata}, Spark(None).quote
     bare = (
         frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labelled else frame[quote(name)]
         for name in frame.columns

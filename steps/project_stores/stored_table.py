@@ -75,19 +75,19 @@ def narrowed(
     if names is None and held.must_see and not held.needs_place(kind):
         raise unwritable(NOT_ENFORCEABLE, held.unseen(f"{with_article(kind.__name__)} is not a table"))
     is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
-    given = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
+    summary = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restricted(value, first, keeps_class=True)
     if part.value is not value or part.table is not None:
         # The step lasts as long as its run, and the table does not have to.
-        value, given = part.value, replace(given, restricted=replace(part, table=None, value=None))
+        value, summary = part.value, replace(summary, restricted=replace(part, table=None, value=None))
     if part.table is not None:
         require_alike(permitted)
-        given = replace(given, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
+        summary = replace(summary, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
     kept = table_kept(part.columns_withheld) if is_known else None
     if kept is None:
-        return value, given
-    fitted = _fitted(value, kept, part.columns_withheld, has_rows=bool(given.rows) or is_relation(value))
-    return fitted, replace(given, had_data=True)
+        return value, summary
+    fitted = _fitted(value, kept, part.columns_withheld, has_rows=bool(summary.rows) or is_relation(value))
+    return fitted, replace(summary, had_data=True)
 
 
 def _narrowed_frame(
@@ -99,21 +99,21 @@ def _narrowed_frame(
     had_data: bool,
 ) -> tuple[Any, ValueSummary]:
     """As `narrowed`, for a data frame of Spark. Its rows are counted only if the permit has obligations."""
-    given = ValueSummary(None, frame.columns, had_data=had_data)
+    summary = ValueSummary(None, frame.columns, had_data=had_data)
     if not limits(first):
-        return frame, given
+        return frame, summary
     part = permitted_part(frame, first)
     withheld = part.restricted.columns_withheld
     if withheld or withholds(first):
         require_alike(permitted)
-        given = ValueSummary(
+        summary = ValueSummary(
             part.restricted, frame.columns, part.rows or 0, had_data, part.distinct, part.rows is not None
         )
     if (kept := table_kept(withheld)) is None:
-        return part.frame, given
+        return part.frame, summary
     # Spark's own writers refuse other columns, unless they replace the table or change its schema.
     kept, arrange = replace(kept, may_differ=not kept.name), partial(with_columns, whole=frame)
-    return _fitted(part.frame, kept, withheld, arrange, has_rows=True), replace(given, had_data=True)
+    return _fitted(part.frame, kept, withheld, arrange, has_rows=True), replace(summary, had_data=True)
 
 
 def _fitted(
@@ -130,9 +130,9 @@ def _fitted(
     columns = [name for name in kept.columns if name not in levels]
     if columns == names:
         return value
-    made = [*names, *withheld]
-    sources = dict(zip(columns, as_permitted(columns, made, any_case), strict=True))
-    gone = [name for name, source in sources.items() if source not in made]
+    returned = [*names, *withheld]
+    sources = dict(zip(columns, as_permitted(columns, returned, any_case), strict=True))
+    gone = [name for name, source in sources.items() if source not in returned]
     new = [name for name in names if name not in sources.values()]
     if gone or new:
         if kept.may_differ:
@@ -160,13 +160,13 @@ def _fitted(
 
 def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     """The number of values in each column of a table by which a permit leaves out rows."""
-    terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
+    terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
     asked = [column for term in terms for column in columns_of(term.parameters, table.column_names)]
     return {name: len(_texts(table, name)) for column in asked for name in named(table.column_names, column)}
 
 
 def placed_content(
-    place: DataPlace, held: OutputUnderPermit, given: ValueSummary, *, must_see: bool
+    place: DataPlace, held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool
 ) -> MeasuredVersion:
     """The content of a partition in its declared place.
 
@@ -177,7 +177,7 @@ def placed_content(
     partition = held.permitted.partition
     try:
         data = data_at(place, partition)
-        found, _ = declared_content(data if isinstance(data, Path) else lambda *_: data, partition)
+        content, _ = declared_content(data if isinstance(data, Path) else lambda *_: data, partition)
     except Exception as exc:
         if must_see:
             why = f"its declared place cannot be read ({type(exc).__name__})"
@@ -190,12 +190,12 @@ def placed_content(
         # The place may show only the columns of its table.
         allowed = allowed_names(seen.names, held.permitted, any_case)
         for name in sorted(set(seen.names).difference(allowed)):
-            said = f"its declared place has the column {name!r}, which the permit does not allow"
-            raise unwritable("column_not_permitted", said, column=name)
-    return found if seen is None else within_permit(found, seen, held, replace(given, had_data=True))
+            text = f"its declared place has the column {name!r}, which the permit does not allow"
+            raise unwritable("column_not_permitted", text, column=name)
+    return content if seen is None else within_permit(content, seen, held, replace(summary, had_data=True))
 
 
-def require_placed(held: OutputUnderPermit, given: ValueSummary, *, must_see: bool) -> None:
+def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool) -> None:
     """Check the declared place of an output whose function also returns a value.
 
     Raises:
@@ -203,7 +203,7 @@ def require_placed(held: OutputUnderPermit, given: ValueSummary, *, must_see: bo
     """
     try:
         if held.place is not None:
-            placed_content(held.place, held, given, must_see=must_see)
+            placed_content(held.place, held, summary, must_see=must_see)
     except UnwritableError:
         raise
     except Exception:  # noqa: BLE001  # the project's own code may raise anything
@@ -212,7 +212,7 @@ def require_placed(held: OutputUnderPermit, given: ValueSummary, *, must_see: bo
 
 
 def within_permit(
-    measurement: MeasuredVersion, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary
+    measurement: MeasuredVersion, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
     """The content with the rows and the permitted columns of a table.
 
@@ -220,12 +220,12 @@ def within_permit(
         UnwritableError: the table has more than the permit allows.
     """
     if seen.frame is None:
-        return _within_permit(measurement, seen, _Stored(seen, held, given), held, given)
+        return _within_permit(measurement, seen, _Stored(seen, held, summary), held, summary)
     if is_in_engine(measurement.media_type) and measurement.bound_by == "table":
         seen = replace(seen, rows=partial(int, measurement.rows))
     with in_spark(seen.frame, hides=True) as (engine, rows):
-        stored = _StoredFrame(seen, held, given, FrameRows(engine, rows, "older"))
-        return _within_permit(measurement, seen, stored, held, given)
+        stored = _StoredFrame(seen, held, summary, FrameRows(engine, rows, "older"))
+        return _within_permit(measurement, seen, stored, held, summary)
 
 
 def _within_permit(
@@ -233,22 +233,22 @@ def _within_permit(
     seen: SeenTable,
     stored: _Stored,
     held: OutputUnderPermit,
-    given: ValueSummary,
+    summary: ValueSummary,
 ) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
-    asked = list(held.permitted.obligations) if given.had_data else []
+    asked = list(held.permitted.obligations) if summary.had_data else []
     try:
-        if any(each.code not in REPLACEMENTS for each in asked) and not stored.has_more():
-            asked = [each for each in asked if each.code in REPLACEMENTS]
+        if any(term.code not in REPLACEMENTS for term in asked) and not stored.has_more():
+            asked = [term for term in asked if term.code in REPLACEMENTS]
         columns = require_within(stored, replace(held.permitted, obligations=asked))
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
-        said = f"{exc}. Remove the older rows from the store, and materialize the asset again"
-        raise unwritable("column_not_permitted", said, **exc.cause.parameters) from None
+        text = f"{exc}. Remove the older rows from the store, and materialize the asset again"
+        raise unwritable("column_not_permitted", text, **exc.cause.parameters) from None
     except Exception as exc:  # noqa: BLE001  # its text may hold values
-        said = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
-        raise unwritable(NOT_ENFORCEABLE, said) from None
+        text = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
+        raise unwritable(NOT_ENFORCEABLE, text) from None
     if measurement is UNBOUND:
         return measurement
     if stored.has_own_column:
@@ -282,23 +282,23 @@ class _Stored(Result):
             yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 
     def require_without(self, names: Sequence[str]) -> None:
-        given, made = self._given, [*(self._given.names or ()), *self.withheld]
+        summary, returned = self._given, [*(self._given.names or ()), *self.withheld]
         for name in names:
-            is_added = given.names is not None and not named(made, name)
+            is_added = summary.names is not None and not named(returned, name)
             if not self._has_values(name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
                 continue
             if (
                 is_added
                 and not self._held.is_strict
-                and (not given.had_data or self._seen.rows() <= given.rows)
+                and (not summary.had_data or self._seen.rows() <= summary.rows)
             ):
                 self.has_own_column = True
                 return
-            said = (
+            text = (
                 f"its store still has values in the column {name!r}, which the permit does not allow. Remove them from"
                 " the store, and materialize the asset again"
             )
-            raise unwritable("column_not_permitted", said, column=name)
+            raise unwritable("column_not_permitted", text, column=name)
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         if change.code in CONDITIONS:
@@ -344,7 +344,7 @@ class _StoredFrame(_Stored):
     def has_more(self) -> bool:
         before = {name: n for column, n in self._given.distinct.items() for name in named(self.names, column)}
         now = self._rows.counts(list(before))
-        return any(one > other for one, other in zip(now, [self._given.rows, *before.values()], strict=True))
+        return any(count > new for count, new in zip(now, [self._given.rows, *before.values()], strict=True))
 
     def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
         del are_numbers_none
@@ -363,6 +363,6 @@ def _texts(part: Table, name: str) -> Any:
     else:
         with contextlib.suppress(pa.ArrowException):
             column = pc.unique(column)
-        found = ((subject_text(each), each) for each in column.to_pylist())
-        texts = pa.array([str(each) if text is None else text for text, each in found], pa.string())
+        pairs = ((subject_text(value), value) for value in column.to_pylist())
+        texts = pa.array([str(value) if text is None else text for text, value in pairs], pa.string())
     return texts.filter(pc.not_equal(texts, ""))

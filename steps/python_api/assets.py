@@ -152,35 +152,35 @@ class Asset:
         return default if self.store is None else store_at(self.store)
 
 
-def assets_of(given: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
+def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
     """The assets that `inputs` or `outputs` names.
 
     Raises:
         ConfigError: one is wrong, or is named twice.
     """
-    if isinstance(given, Mapping):
+    if isinstance(entries, Mapping):
         raise ConfigError(f"{option} is a list: give an asset its place with comity.Asset(name, file=...)")
-    listed = [given] if isinstance(given, (Asset, str)) else given
+    listed = [entries] if isinstance(entries, (Asset, str)) else entries
     assets: dict[Slot, Asset] = {}
-    for asset in (each if isinstance(each, Asset) else Asset(each) for each in listed):
+    for asset in (entry if isinstance(entry, Asset) else Asset(entry) for entry in listed):
         if asset.slot in assets:
             raise ConfigError(f"{option} names {asset.slot.words()} twice")
         assets[asset.slot] = asset
     return list(assets.values())
 
 
-def store_at(given: StoreOrPath | None) -> Store:
+def store_at(store: StoreOrPath | None) -> Store:
     """The store that an option names, else the environment. A path is a folder of files, or a DuckDB database.
 
     Raises:
         ConfigError: it names no place on this machine.
     """
-    if isinstance(given, Store):
-        return given
-    if given is None:
+    if isinstance(store, Store):
+        return store
+    if store is None:
         require_filled(os.environ, STORE_VARIABLE, f"to use the folder {DEFAULT_STORE}")
-        given = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
-    path = Path(local_path("store", given))
+        store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
+    path = Path(local_path("store", store))
     return DuckDB(path) if path.suffix.lower() in _DATABASES else Files(path)
 
 

@@ -37,7 +37,7 @@ class InEngine(Place):
 
     def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
         super().__init__(asset)
-        self._known = {each.name: each.table for each in (*inputs, asset) if each.table is not None}
+        self._known = {known.name: known.table for known in (*inputs, asset) if known.table is not None}
         self._table = table
         self._query: Any = None
         self._before = TableBefore()
@@ -52,8 +52,8 @@ class InEngine(Place):
             if not (loads or media_type):
                 return UNBOUND, UNREAD
             if loads and partition and not self._belongs:
-                said = f"nothing tells the partitions of {self._table} apart: name their column in `partition_column`"
-                raise unwritable("partitions_not_mapped", said)
+                text = f"nothing tells the partitions of {self._table} apart: name their column in `partition_column`"
+                raise unwritable("partitions_not_mapped", text)
             with opened(self._table, self.asset.name) as target:
                 if loads:
                     return loaded_as(target, self._belongs, media_type)
@@ -61,8 +61,8 @@ class InEngine(Place):
 
         return KeptInput(self.name, content, partners=self.is_partners)
 
-    def parsed(self, found: StoredVersion[Any]) -> object:
-        return arrow_table(found.content)
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return arrow_table(version.content)
 
     def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         with opened(self._table, self.asset.name) as target:
@@ -83,7 +83,7 @@ class InEngine(Place):
             with opened(self._table, self.asset.name) as target:
                 keys = (output.partition for output in course.form.outputs if output.asset == self.name)
                 also = [dict.fromkeys(self._belongs, key) for key in keys if key != self.asset.partition]
-                self._before = look_before(target, permitted, self._parts, _names(course), also)
+                self._before = look_before(target, permitted, self._parts, _table_names(course), also)
 
     def table_of(self, value: object) -> object:
         if self.asset.writes_itself:
@@ -118,7 +118,7 @@ class InEngine(Place):
     def look(self, course: Course, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
         with opened(self._table, self.asset.name) as target:
             return look_after(
-                target, permitted, self._parts, self.asset.subject, self._before, _names(course)
+                target, permitted, self._parts, self.asset.subject, self._before, _table_names(course)
             )
 
     def some_rows(self) -> object:
@@ -171,7 +171,7 @@ def _undeclared(course: Course, dataset: DatasetForm | None) -> list[str]:
         raise unanswered(WriteRefused, "the tables of the query cannot be looked up", exc) from exc
 
 
-def _names(course: Course) -> list[str]:
+def _table_names(course: Course) -> list[str]:
     """The last parts of the names of a step's assets. Tables with these names are not child tables."""
-    assets = [each.asset for each in course.form.inputs] + [each.asset for each in course.form.outputs]
-    return [each.rpartition("/")[2] for each in assets]
+    assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
+    return [asset.rpartition("/")[2] for asset in assets]

@@ -38,7 +38,7 @@ def lake_content(
     with readable():
         if recorded and not recorded.startswith(LAKE_TABLE):
             return loaded_content(lake.table())
-        found = lake.content()
+        content = lake.content()
 
     def rows() -> object:
         with readable():
@@ -49,7 +49,7 @@ def lake_content(
                 )
         return table
 
-    return found, rows
+    return content, rows
 
 
 def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:

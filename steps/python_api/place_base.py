@@ -45,7 +45,7 @@ class Place(ABC):
         """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
 
     @abstractmethod
-    def parsed(self, found: StoredVersion[Any]) -> object:
+    def parsed(self, version: StoredVersion[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
 
     def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:

@@ -61,8 +61,8 @@ class InStore(Place):
         del course, loads
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
-    def parsed(self, found: StoredVersion[Any]) -> object:
-        return self._store.parsed(found, partners=self.is_partners)
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return self._store.parsed(version, partners=self.is_partners)
 
     def require_room(self, course: Course) -> None:
         course.require_place(self._store, [self.asset.slot])
@@ -109,10 +109,10 @@ class Unstaged(Place):
         self._table: object = None
 
     @abstractmethod
-    def _save(self, given: ValueSummary) -> None: ...
+    def _save(self, summary: ValueSummary) -> None: ...
 
     @abstractmethod
-    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
+    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
     def write(self, course: Course, table: object) -> None:
@@ -160,10 +160,10 @@ class WithCaller(Unstaged):
     def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         return loaded if is_batch_frame(loaded := read_version().content) else super().frame(read_version)
 
-    def parsed(self, found: StoredVersion[Any]) -> object:
-        if is_batch_frame(found.content):
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        if is_batch_frame(version.content):
             raise ConfigError("its rows stay in Spark: ask for them with read(name, pyspark.sql.DataFrame)")
-        return arrow_table(found.content() if callable(found.content) else found.content)
+        return arrow_table(version.content() if callable(version.content) else version.content)
 
     def require_room(self, course: Course) -> None:
         self.require_in_place(course, "`save`")
@@ -191,18 +191,18 @@ class WithCaller(Unstaged):
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
-    def _save(self, given: ValueSummary) -> None:
+    def _save(self, summary: ValueSummary) -> None:
         table, is_frame = self._table, is_batch_frame(self._table)
         if self._lake is not None and not is_frame:
-            table = self._lake.fitted(table, given.restricted)
-        with spark_frames.without_values() if is_frame and given.restricted else nullcontext():
+            table = self._lake.fitted(table, summary.restricted)
+        with spark_frames.without_values() if is_frame and summary.restricted else nullcontext():
             if self.asset.save is not None:
                 self.asset.save(table)
 
-    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
+    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
         loaded = self._load()
         if is_batch_frame(self._table):
-            if given.is_counted:
+            if summary.is_counted:
                 spark_frames.release(self._table, loaded)
             content, seen = (
                 loaded_content(loaded)[0],
@@ -210,13 +210,13 @@ class WithCaller(Unstaged):
             )
             if seen is None or content.bound_by == "nothing":
                 raise unwritable("output_not_bound", "`load` returns no table", asset=held.permitted.asset)
-            return as_applied(within_permit(content, seen, held, given))
+            return as_applied(within_permit(content, seen, held, summary))
         if (lake := snapshot(self.asset, loaded)) is not None:
             return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(
-                given, lake
+                summary, lake
             )
         _, loaded = self._content_of(loaded)
-        content = placed_content(lambda *_: loaded, held, given, must_see=held.must_see)
+        content = placed_content(lambda *_: loaded, held, summary, must_see=held.must_see)
         if content.bound_by == "nothing":
             raise unwritable(
                 "output_not_bound", "what `load` returns has no lasting digest", asset=held.permitted.asset
@@ -234,27 +234,27 @@ class WithLocalNode(Unstaged):
         named = self._folder.path(asset.slot.path, "", "pickle").with_suffix("")
         self.file = named.joinpath(*filter(_is_name, asset.partition.replace("|", "/").split("/")))
 
-    def parsed(self, found: StoredVersion[Any]) -> object:
+    def parsed(self, version: StoredVersion[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
-        return arrow_table(pickle.loads(found.content))  # noqa: S301
+        return arrow_table(pickle.loads(version.content))  # noqa: S301
 
     def _content(self) -> tuple[MeasuredVersion, object]:
-        found = read_file(self.file)
-        if found is None:
+        file = read_file(self.file)
+        if file is None:
             raise FileMissingError(f"there is no file of {self.asset.slot.words()} yet, at {self.file}")
-        return MeasuredVersion(found.digest, found.size, PICKLE), found.data
+        return MeasuredVersion(file.digest, file.size, PICKLE), file.data
 
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
         del course, loads
         return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
-    def _save(self, given: ValueSummary) -> None:
-        del given
+    def _save(self, summary: ValueSummary) -> None:
+        del summary
         self._folder.write(self.file, pickle.dumps(self._table))
 
-    def _stored(self, course: Course, held: OutputUnderPermit, given: ValueSummary) -> MeasuredVersion:
+    def _stored(self, course: Course, held: OutputUnderPermit, summary: ValueSummary) -> MeasuredVersion:
         del course, held
-        return replace(self._content()[0], rows=given.rows, columns=given.names or ())
+        return replace(self._content()[0], rows=summary.rows, columns=summary.names or ())
 
 
 def places_of(
@@ -277,7 +277,7 @@ def places_of(
     default = store_at(store)
     if isinstance(node, LocalNode) and node.ruled:
         reading = [_local_input(asset, default, node) for asset in inputs]
-        for asset in (each for each in outputs if each.table is not None):
+        for asset in (output for output in outputs if output.table is not None):
             text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]

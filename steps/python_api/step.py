@@ -241,9 +241,9 @@ class Step:
             raise ConfigError(
                 "read() takes a class of tables of pandas, polars, Arrow or DuckDB, and a list of columns"
             )
-        places = self._named(self._inputs, "inputs", asset, partition)
+        places = self._places_named(self._inputs, "inputs", asset, partition)
         with _refusing(ReadRefused, f"{asset} is not read", self._course):
-            tables: list[Any] = [place.parsed(self._found(place, loads=True)) for place in places]
+            tables: list[Any] = [place.parsed(self._input_version(place, loads=True)) for place in places]
             names = (
                 name for table in tables for name in getattr(table, "column_names", None) or table.columns
             )
@@ -255,9 +255,9 @@ class Step:
             return kept_in_memory(table) if self._course.has_sealed else table
 
     def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
-        places = self._named(self._inputs, "inputs", asset, partition)
+        places = self._places_named(self._inputs, "inputs", asset, partition)
         with _refusing(ReadRefused, f"{asset} is not read", self._course):
-            frames = [place.frame(partial(self._found, place)) for place in places]
+            frames = [place.frame(partial(self._input_version, place)) for place in places]
         frame = reduce(lambda one, other: one.unionByName(other), frames)
         self._columns_read.setdefault(asset, set()).update(frame.columns)
         return (
@@ -281,11 +281,11 @@ class Step:
             WriteRefused: the table cannot be brought within the permit, or the store refuses it.
             ConfigError: the step has no such output, or `classes` or `sources` name a column that is not there.
         """
-        place, *others = self._named(self._outputs, "outputs", asset, partition)
+        place, *others = self._places_named(self._outputs, "outputs", asset, partition)
         if others:
             raise ConfigError(f"the step makes several partitions of {asset}: name one with partition=...")
         self._written.pop(id(place), None)
-        has_read_all = len(self._columns_read) == len({each.asset.name for each in self._inputs})
+        has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
         read = set[str]().union(*self._columns_read.values()) if has_read_all else None
         place.asset.require_notes_fit(columns_in(table), read)
         with _refusing(WriteRefused, f"{asset} is not written", self._course):
@@ -299,7 +299,7 @@ class Step:
             )
         self._written[id(place)] = place
 
-    def _named(
+    def _places_named(
         self, places: Sequence[Place], option: str, asset: object, partition: str | None
     ) -> list[Place]:
         if not isinstance(asset, str):
@@ -316,7 +316,7 @@ class Step:
             )
         return named
 
-    def _found(self, place: Place, *, loads: bool = False) -> StoredVersion[Any]:
+    def _input_version(self, place: Place, *, loads: bool = False) -> StoredVersion[Any]:
         """The version of an input, verified if a policy covers it."""
         asset, partition = place.input(self._course, loads=loads), place.asset.partition
         try:
@@ -358,12 +358,12 @@ class Step:
         for place in self._inputs:
             if place.asset.table is not None and self._is_verified(place):
                 with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
-                    self._found(place)
+                    self._input_version(place)
 
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
         # A query may read a table that the block has written, so such tables are checked first.
-        self._written = {id(each): each for each in self._outputs if each.asset.writes_itself} | self._written
+        self._written = {id(out): out for out in self._outputs if out.asset.writes_itself} | self._written
         course, written = self._course, list(self._written.values())
         for place in self._outputs:
             if id(place) not in self._written:
@@ -372,7 +372,7 @@ class Step:
             # The records name every input. The block may have opened one by itself.
             if (place.name, place.asset.partition) not in course.reads and self._is_verified(place):
                 with _refusing(ReadRefused, f"{place.name} is not verified", course):
-                    self._found(place)
+                    self._input_version(place)
         for place in written:
             with _refusing(WriteRefused, f"{place.name} is not written", course):
                 if place.verify(course) is not None:
@@ -386,9 +386,9 @@ class Step:
             with _refusing(WriteRefused, f"{place.name} {what}", course):
                 version = place.commit(course)
             if version is not None:
-                self._tell(place.asset, version)
+                self._report_version(place.asset, version)
 
-    def _tell(self, asset: Asset, version: NewVersion) -> None:
+    def _report_version(self, asset: Asset, version: NewVersion) -> None:
         """Note a recorded version, and warn of what differs from the table that the block wrote."""
         course, kept, content = self._course, version.restricted, version.measured
         sentences = [sentence for _, sentence in left_out(asset.name, [version])]
@@ -432,7 +432,7 @@ def _governed(
     outputs: Sequence[Place],
 ) -> Generator[Step]:
     """Take a block through the course of a step."""
-    course = _asked(form, code, node, wait_max_s, [*inputs, *outputs])
+    course = _permitted_course(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
@@ -470,7 +470,7 @@ def _governed(
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def _asked(
+def _permitted_course(
     form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float, places: Sequence[Place]
 ) -> Course:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
@@ -483,8 +483,8 @@ def _asked(
 
     if isinstance(node, LocalNode) and not answers(node.home):
         log.warning("Comity: %s", node.in_words())
-    if isinstance(node, LocalNode) and (said := node.said_of_reviews()):
-        log.warning("Comity: %s", said)
+    if isinstance(node, LocalNode) and (notice := node.said_of_reviews()):
+        log.warning("Comity: %s", notice)
     try:
         client = PatientClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
