@@ -445,6 +445,12 @@ class Course:
                 failure = FailureForm(self.answer.intent, self.form.run, list(codes))
                 PatientClient(self.client, 0.0).failed(failure)
 
+    def say_stopped(self, message: str, codes: list[str]) -> None:
+        """Tell the node why this process has stopped a permitted step, for `comity why`."""
+        assets = sorted({output.asset for output in self.form.outputs})
+        refusal = RefusalForm(self.form.run, self.form.step, assets, message, codes)
+        say_refused(PatientClient(self.client, 0.0), refusal)
+
     def explain(
         self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
     ) -> None:

@@ -214,17 +214,13 @@ def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> Ste
     # Before the node is asked: the version may hold what the permit withholds.
     storage.discard(version.staged)
     version.became = "discarded"
-    error: StepError = WriteRefused(
-        f"{asset} is discarded: {problem}; the previous version stays", [problem.cause], answer
-    )
     try:
         with contextlib.suppress(*DENIED):
             version.output.discard(measured, problem.cause)
     except NodeError as exc:
-        error = unanswered(
-            WriteRefused, f"that {asset} is discarded ({problem}) is not recorded", exc, answer
-        )
-    return error
+        return unanswered(WriteRefused, f"that {asset} is discarded ({problem}) is not recorded", exc, answer)
+    text = f"{asset} is discarded: {problem}; the previous version stays"
+    return WriteRefused(text, [problem.cause], answer)
 
 
 def _handle_failed_request(

@@ -62,15 +62,7 @@ class HeldModels:
                 decided = [self._plan.sources.lists[at] for at in planned[model]]
                 if (lists := current.of_node(graph, model)) is None:
                     raise ConfigError(f"dbt compiles {model} from other files than Dagster's manifest names")
-                for file_list in (listed for listed in lists if listed not in decided):
-                    changed = [
-                        path
-                        for path in file_list
-                        if all(known.get(path) != file_list[path] for known in decided)
-                    ]
-                    raise ConfigError(
-                        f"{changed[0]} has changed" if changed else f"a file of {model} was removed"
-                    )
+                _require_decided(model, lists, decided)
                 files.update(lists[1], () if files else lists[0])
                 if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
                     self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
@@ -98,14 +90,9 @@ class HeldModels:
                 " models: dbt.cli([...], context=context). After a change of the project, run `dbt parse`"
             )
         # Other adapters have materializations of their own, which may keep rows.
-        is_unknown = not model.has_driver and model.materialized not in (
-            "table",
-            "view",
-            "seed",
-            "incremental",
-        )
+        is_known = model.has_driver or model.materialized in ("table", "view", "seed", "incremental")
         # Later batches of a model add to the first one.
-        self._grown.setdefault(model.id, is_unknown or model.adds_to_table() or model.reads_itself)
+        self._grown.setdefault(model.id, not is_known or model.adds_to_table() or model.reads_itself)
         try:
             require_supported(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
@@ -152,11 +139,9 @@ class HeldModels:
         with model.committed():
             relation = BuiltRelation(model)
             excess = _excess(model, replace(permitted, values=self._plan.values))
-            content = (
-                UNBOUND
-                if excess
-                else relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
-            )
+            content = UNBOUND
+            if not excess:
+                content = relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
         if excess:
             raise self._refuse(model, excess, _take_out_of_use(model, permitted))
         withheld = self._withheld[model.id]
@@ -232,6 +217,13 @@ class HeldModels:
         """Append a whole line at once."""
         with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
+
+
+def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict[str, str]]) -> None:
+    for files in lists:
+        if files not in decided:
+            changed = [path for path in files if all(known.get(path) != files[path] for known in decided)]
+            raise ConfigError(f"{changed[0]} has changed" if changed else f"a file of {model} was removed")
 
 
 def _drift_cause(change: str) -> TermForm:

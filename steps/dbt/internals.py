@@ -241,11 +241,9 @@ class Model:
     @property
     def own_columns(self) -> set[str]:
         """The columns that dbt adds itself to a snapshot, as `folded` gives them."""
-        return (
-            self._names_in(self._node.config.snapshot_table_column_names)
-            if self.kind == "snapshot"
-            else set()
-        )
+        if self.kind != "snapshot":
+            return set()
+        return self._names_in(self._node.config.snapshot_table_column_names)
 
     def columns_before(self) -> list[str]:
         """The columns of a seed's file, or those that the project declares for a Python model."""
@@ -274,15 +272,11 @@ class Model:
             others = [quoted for folded, quoted in names.items() if folded != self.engine.folded(name)]
             # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
             # compared with a row.
-            for columns in (
-                others or ["1 as comity_none"],
-                [*others, f"{row} as {self.engine.quote(name)}"],
-            ):
-                stand_in = f"select {', '.join(columns)} from {self.name}"
+            with_row = [*others, f"{row} as {self.engine.quote(name)}"]
+            for columns in (others or ["1 as comity_none"], with_row):
+                stand_in = f"with comity_own as (select {', '.join(columns)} from {self.name})"
                 try:
-                    self.engine.columns(
-                        f"(with comity_own as ({stand_in}) select * from ({sql}\n) comity_rows)"
-                    )
+                    self.engine.columns(f"({stand_in} select * from ({sql}\n) comity_rows)")
                 except Exception:  # noqa: BLE001  # each driver has errors of its own
                     return name
         return ""
@@ -322,7 +316,7 @@ class Model:
     @property
     def row_id(self) -> str:
         """The hidden column that identifies a row."""
-        return "ctid" if self._adapter.type() == "postgres" else "rowid"
+        return "ctid" if self.dialect == "postgres" else "rowid"
 
     def withhold(self, emptied: Iterable[str], removal: str) -> str:
         """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
@@ -344,18 +338,16 @@ class Model:
             self._adapter.drop_relation(relation)
             connections.commit()
             return ""
-        number, ending = 1, _WITHHELD
-        while self._adapter.get_relation(
-            relation.database, relation.schema, _suffixed(relation.identifier, ending)
-        ):
+        number, copy_name = 1, _suffixed(relation.identifier, _WITHHELD)
+        while self._adapter.get_relation(relation.database, relation.schema, copy_name):
             number += 1
-            ending = f"{_WITHHELD}{number}"
-        copy = relation.incorporate(path={"identifier": _suffixed(relation.identifier, ending)})
+            copy_name = _suffixed(relation.identifier, f"{_WITHHELD}{number}")
+        copy = relation.incorporate(path={"identifier": copy_name})
         if not self.has_driver:
             self._adapter.rename_relation(relation, copy)
             connections.commit()
             return str(copy)
-        postgres = self._adapter.type() == "postgres"
+        postgres = self.dialect == "postgres"
         if postgres:
             # dbt leaves this to the driver, which takes the first transaction of a connection for the only one.
             self._query("begin")
@@ -379,7 +371,7 @@ class Model:
         """Remove the constraints of columns that have to have a value."""
         table = self.engine.found((relation.database, relation.schema, relation.identifier))
         strict = self.engine.required(table).intersection(names) if table else set[str]()
-        if strict and self._adapter.type() == "duckdb":
+        if strict and self.dialect == "duckdb":
             # DuckDB does not change a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
         for name in strict:
@@ -460,9 +452,8 @@ def check_dbt() -> None:
             name, _, parameters = use.partition("(")
             try:
                 function = functools.reduce(getattr, name.split("."), import_module(module))
-                problem = (
-                    _signature_problem(function, parameters.rstrip(")").split(", ")) if parameters else ""
-                )
+                used = parameters.rstrip(")").split(", ")
+                problem = _signature_problem(function, used) if parameters else ""
             except (ImportError, AttributeError) as exc:
                 problem = str(exc)
             if problem:
@@ -577,9 +568,8 @@ def _require_as_measured(holder: ModelHolder, manifest: Any) -> None:
     # Generic tests are macros, too.
     macros = (macro for macro in manifest.macros.values() if not macro.name.startswith("test_"))
     files = {(macro.package_name, macro.original_file_path) for macro in macros}
-    if problem := holder.parsed(
-        import_module("dbt.flags").get_flags().PROJECT_DIR, manifest.flat_graph, files
-    ):
+    project = import_module("dbt.flags").get_flags().PROJECT_DIR
+    if problem := holder.parsed(project, manifest.flat_graph, files):
         raise _dbt_error()(problem)
 
 

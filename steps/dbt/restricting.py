@@ -72,10 +72,8 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     shape = [name for name in withheld if engine.folded(name) in kept]
     try:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
-            if is_computed(permitted):
-                model.sql, removed = _query_from_table(model, permitted, shape)
-            else:
-                model.sql, removed = _query_for_view(model, permitted, shape)
+            permitted_query = _query_from_table if is_computed(permitted) else _query_for_view
+            model.sql, removed = permitted_query(model, permitted, shape)
     except EngineUnavailableError:
         raise
     except EngineFailedError as exc:
@@ -168,14 +166,10 @@ def _require_whole(model: Model, permitted: PermittedOutput) -> None:
         UnwritableError: it does, or this cannot be known before the model is built.
     """
     names = model.columns_before()
-    if (
-        permitted.obligations
-        or not names
-        or len(allowed_names(names, permitted, model.engine.folded)) < len(names)
-    ):
-        what = "A seed" if model.kind == "seed" else "A Python model"
-        hint = "" if names else ". Declare its columns in the project"
-        raise unwritable(
-            NOT_ENFORCEABLE,
-            f"its permit withholds a part of it. {what} cannot be narrowed before it is built{hint}",
-        )
+    may_be_whole = names and not permitted.obligations
+    if may_be_whole and len(allowed_names(names, permitted, model.engine.folded)) == len(names):
+        return
+    what = "A seed" if model.kind == "seed" else "A Python model"
+    hint = "" if names else ". Declare its columns in the project"
+    text = f"its permit withholds a part of it. {what} cannot be narrowed before it is built{hint}"
+    raise unwritable(NOT_ENFORCEABLE, text)

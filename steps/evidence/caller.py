@@ -172,34 +172,27 @@ def _modules_in(files: list[str]) -> Iterator[Mapping[str, object]]:
     callers = [frame.f_globals for frame, _ in traceback.walk_stack(inspect.currentframe())]
     for names in _loaded_names() + callers:
         file = names.get("__file__")
-        if (
-            isinstance(file, str)
-            and file.rpartition(os.sep)[2] in file_names
-            and os.path.realpath(file) in places
-        ):
+        if not isinstance(file, str) or file.rpartition(os.sep)[2] not in file_names:
+            continue
+        if os.path.realpath(file) in places:
             yield names
 
 
 def _loaded_names() -> list[Mapping[str, object]]:
     """The global names of each loaded module. Reading an attribute of a module that is loaded lazily would load it."""
-    modules: list[object] = list(sys.modules.values())
-    return [
-        object.__getattribute__(module, "__dict__")
-        for module in modules
-        if issubclass(type(module), ModuleType)
-    ]
+    entries: list[object] = list(sys.modules.values())
+    modules = (entry for entry in entries if issubclass(type(entry), ModuleType))
+    return [object.__getattribute__(module, "__dict__") for module in modules]
 
 
 def _byte_code_text(code: CodeType) -> str:
     """A text that differs if the code does. It has the names that the code mentions."""
-    constants = [
-        _byte_code_text(value) if isinstance(value, CodeType) else _stable_repr(value)
-        for value in code.co_consts
-    ]
-    return " ".join([code.co_code.hex(), *code.co_names, *constants])
+    return " ".join([code.co_code.hex(), *code.co_names, *map(_stable_repr, code.co_consts)])
 
 
 def _stable_repr(value: Any) -> str:
+    if isinstance(value, CodeType):
+        return _byte_code_text(value)
     # The order of a set differs from one process to the next.
     return repr(
         sorted(map(repr, cast("frozenset[object]", value))) if isinstance(value, frozenset) else value

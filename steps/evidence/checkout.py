@@ -82,10 +82,8 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
                 " intent file with --file, and --command" + "".join(f". Also, {fault}" for fault in faults)
             )
         for candidate in chosen:
-            entry, lists = (
-                os.path.relpath(candidate.file, checkout.resolve()),
-                candidate.code.source(candidate.roots).lists,
-            )
+            entry = os.path.relpath(candidate.file, checkout.resolve())
+            lists = candidate.code.source(candidate.roots).lists
             names = {pattern} if "*" not in pattern else {n for n in candidate.names if _can_end(pattern, n)}
             matching.append(CheckoutSource(entry, tuple(names), lists, Path(candidate.code.root)))
         for source in matching:
@@ -186,11 +184,9 @@ def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_Candidate]:
         for path in sorted(code.reachable):
             if (text := code.text(path)).assets:
                 yield _Candidate(code, path, {path}, {n for func in text.assets for n in _names(text, func)})
-        factories = (
-            any(code.text(path).factories for path in code.reachable)
-            or code.makers & code.discovered - texts.keys()
-        )
-        yield _Candidate(code, entry, code.makers, {""} if factories else set())
+        has_factory = any(code.text(path).factories for path in code.reachable)
+        computes_names = has_factory or code.makers & code.discovered - texts.keys()
+        yield _Candidate(code, entry, code.makers, {""} if computes_names else set())
     for entry in _files_calling(texts, "step"):
         text = texts[entry]
         names = set(strings_in(text, "".join(_OUTPUTS.findall(text.code))))

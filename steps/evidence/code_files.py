@@ -107,9 +107,8 @@ def _walk(
         )
         read += below
         # A large `data` counts once, so that it does not hide `src`. A year counts with all of its months and days.
-        without_code = (
-            0 if len(files) > known else without_code + (below if _GENERATED.fullmatch(name) else 1)
-        )
+        weight = below if _GENERATED.fullmatch(name) else 1
+        without_code = 0 if len(files) > known else without_code + weight
     return read
 
 

@@ -180,22 +180,17 @@ def _read_statements(text: Text) -> None:
         unknown = [line for line in decorators if not (_ASSET.match(line) or _OTHER.match(line))]
         text.acts |= any("register" in line.partition("(")[0] for line in unknown)
         text.hands_to.update(re.findall(r"\w+", " ".join([*unknown, *re.findall(r"([\w.]+)\(", value)])))
-        text.may_make |= bool(unknown) or (
-            "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
-        )
-        if is_factory := "sset" in (rest := "".join([*unknown, statement])) and _FACTORY.search(rest):
+        calls_unknown = "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
+        text.may_make |= bool(unknown) or calls_unknown
+        rest = "".join([*unknown, statement])
+        if is_factory := "sset" in rest and _FACTORY.search(rest):
             text.factories.add(name)
         if any(map(_ASSET.match, decorators)):
             text.assets[name] = "".join(decorators)
         is_list = value.startswith("[") and {""} < {"", *re.findall(r"\w+", value)} <= {"", *text.definitions}
         is_graph = any("graph_" in line for line in unknown)
-        if (
-            len(unknown) < len(decorators)
-            or is_graph
-            or is_list
-            or _OTHER.match(callee)
-            or (is_factory and value)
-        ):
+        has_known_decorator = len(unknown) < len(decorators)
+        if has_known_decorator or is_graph or is_list or _OTHER.match(callee) or (is_factory and value):
             text.definitions.add(name)
         else:
             text.others |= dict.fromkeys(re.findall(r"\w+", name), value)

@@ -119,14 +119,11 @@ class Code:
         (target, name, alias), defined = edge, self._definitions(edge[0])
         if not defined or name not in ("", "*"):
             return name not in defined or f"{alias}(" in self.text(path).code
-        codes, pattern = (
-            [self.text(user).code for user in users],
-            rf"{re.escape(alias)}\.(\w+)" if not name else r"\w+",
-        )
+        codes = [self.text(user).code for user in users]
+        pattern = r"\w+" if name else rf"{re.escape(alias)}\.(\w+)"
         taken = {word for code in codes if name or f"{alias}." in code for word in re.findall(pattern, code)}
-        return bool(
-            (taken - defined) & {*self.text(target).others, *(inner[2] for inner in self.edges(target))}
-        )
+        other_names = {*self.text(target).others, *(inner[2] for inner in self.edges(target))}
+        return bool((taken - defined) & other_names)
 
     @cached_property
     def makers(self) -> set[str]:
@@ -158,16 +155,13 @@ class Code:
     def _registering(self) -> dict[str, set[str]]:
         """The files whose import hands code to other files, each with those of them that may keep it."""
         keeping = cache(self._registries_behind)
-        registries = {
-            path: {
-                file
-                for edge in self.edges(path)
-                if edge[2] in handed or edge[1] == "*"
-                for file in keeping(edge[0])
-            }
-            for path in self.reachable - self.shared
-            if (handed := self.text(path).hands_to)
-        }
+        registries: dict[str, set[str]] = {}
+        for path in self.reachable - self.shared:
+            if not (handed := self.text(path).hands_to):
+                continue
+            for target, name, alias in self.edges(path):
+                if alias in handed or name == "*":
+                    registries.setdefault(path, set()).update(keeping(target))
         return {path: kept for path, kept in registries.items() if kept}
 
     def _registries_behind(self, path: str) -> set[str]:
@@ -277,12 +271,8 @@ class Code:
             bases = [self.root] if parts[0] == os.path.basename(self._home) else []
         elif not self._is_package or "__init__.py" not in self._entries(folder):
             above = os.path.dirname(self.root)
-            bases += [
-                folder,
-                above,
-                f"{above}/src",
-                *(str(p.parent) for p in Path(folder).parents if p.name == parts[0]),
-            ]
+            bases += [folder, above, f"{above}/src"]
+            bases += [str(package.parent) for package in Path(folder).parents if package.name == parts[0]]
         if not dots and not self._is_alone and "/dags/" in self.entry:
             # Airflow puts both folders on the import path.
             bases += [f"{self.entry.rpartition('/dags/')[0]}/{name}" for name in ("dags", "plugins")]
@@ -324,11 +314,9 @@ class Code:
                 name = named.rpartition("/")[2]
                 ending = f"/{name}" if re.fullmatch(r"\w[\w.-]*", name) else name[name.rfind(".") :]
                 loose.update(file for file in below(self._home) if file.endswith(ending))
-        if any(file.endswith("/dbt_project.yml") for file in loose) and self._has_dbt():
+        dbt = tuple(yml.removesuffix("dbt_project.yml") for yml in loose if yml.endswith("/dbt_project.yml"))
+        if dbt and self._has_dbt():
             # Each model has its own source.
-            dbt = tuple(
-                file.removesuffix("dbt_project.yml") for file in loose if file.endswith("/dbt_project.yml")
-            )
             loose = {file for file in loose if not file.startswith(dbt)}
         return exact | loose
 

@@ -123,9 +123,8 @@ class Connection:
         os.write(self.descriptor, request)
         answer = b""
         while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
-            if size > MESSAGE_BYTES_MAX or not (
-                more := read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
-            ):
+            more = b"" if size > MESSAGE_BYTES_MAX else read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
+            if not more:
                 raise OSError(errno.EPROTO, "the answer is not that of a TPM 2.0")
             answer += more
         self.waiting = False

@@ -24,7 +24,6 @@ from comity.node.client import (
     NodeError,
     OutputForm,
     PermittedOutput,
-    RefusalForm,
     SourcesForm,
     StepAnswer,
     StepForm,
@@ -34,7 +33,7 @@ from comity.node.client.version_answers import ExecReport, OutputState
 from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument
-from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided, say_refused
+from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
 from comity.steps.course.column_copies import advise
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepDeferred, StepError
@@ -144,12 +143,9 @@ class _CommandCourse(Course):
             self._is_same = False
             with contextlib.suppress(ConfigError):
                 again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
-                self._is_same = (again.digest, again.source) == (
-                    self.measured.digest,
-                    self.measured.source,
-                ) and (
-                    self.measured.context is None or measure_distributions(sys.path) == own_distributions()
-                )
+                if (again.digest, again.source) == (self.measured.digest, self.measured.source):
+                    has_packages = self.measured.context is not None
+                    self._is_same = not has_packages or measure_distributions(sys.path) == own_distributions()
         if not self._is_same:
             message = "files of the code were changed while it ran, or its packages"
             raise UnwritableError(TermForm("context_drifted", message=message))
@@ -190,21 +186,16 @@ class _Process:
             self._work(course, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
-            self._say_refused(form, exc.cause.in_words(), [exc.cause.code])
+            course.say_stopped(exc.cause.in_words(), [exc.cause.code])
         except StepError as exc:
             if exc.is_local:
-                self._say_refused(form, str(exc), exc.codes)
+                course.say_stopped(str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
             report.intent, report.needs = exc.intent or report.intent, exc.needs
         return report
-
-    def _say_refused(self, form: StepForm, words: str, codes: list[str]) -> None:
-        """Say why a permitted command was not started, for `comity why`."""
-        assets = sorted({output.asset for output in form.outputs})
-        say_refused(PatientClient(self.client, 0.0), RefusalForm(form.run, form.step, assets, words, codes))
 
     def _work(self, course: Course, report: ProcessReport) -> None:
         """Run the command, and settle its outputs.
@@ -443,10 +434,8 @@ class _Output:
         finally:
             report.became, report.actuation = version.became, version.actuation
             if version.actuation and (kept := version.restricted) is not None:
-                report.columns_withheld, report.rows_withheld = (
-                    list(kept.columns_withheld),
-                    kept.rows_withheld,
-                )
+                report.columns_withheld = list(kept.columns_withheld)
+                report.rows_withheld = kept.rows_withheld
                 report.changes = _change_sentences(kept, permitted, self.planned)
 
     def _require_finished(self) -> None:

@@ -269,12 +269,7 @@ def _places(path: Path) -> set[Path]:
 
 
 def _require_file_name(path: Path, where: str) -> None:
-    text = str(path)
-    if not text.isprintable() or path.name in ("", ".", ".."):
+    if not str(path).isprintable() or path.name in ("", ".", ".."):
         raise ConfigError(f"{where}: no name of a file")
-    try:
-        size = len(path.name.encode())
-    except UnicodeEncodeError as exc:
-        raise ConfigError(f"{where}: no text") from exc
-    if size > NAME_IN_DIRECTORY_MAX:
+    if len(path.name.encode()) > NAME_IN_DIRECTORY_MAX:
         raise ConfigError(f"{where}: the name of the file is longer than {NAME_IN_DIRECTORY_MAX} bytes")

@@ -59,11 +59,9 @@ def file_problem(
     beside, body = sidecar_of(recorded), actuation_beside(recorded)
     if body is None:
         is_covered = governed is None or governed.name([name])
-        return (
-            ""
-            if is_covered or not is_input
-            else f"{beside} cannot be read: restore it, or make the file again"
-        )
+        if is_covered or not is_input:
+            return ""
+        return f"{beside} cannot be read: restore it, or make the file again"
     asset, (member, _, own_name) = asset_spelled(name), body.asset.partition("/")
     members = _own_members(governed)
     is_same = asset == body.asset or (asset == own_name and (member in members or "" in members))

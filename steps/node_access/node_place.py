@@ -74,11 +74,8 @@ def project_policies(code: Path) -> list[PolicyTexts]:
     """The policies of the project with some code, as its files are now."""
     try:
         project = local_node_for(code).project
-        paths = [
-            path
-            for below in ("", "*/")
-            for path in sorted(project.glob(f"{RULES_FOLDER}/{below}{POLICY_FILE}"))
-        ]
+        paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
+        paths += sorted(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}"))
     except OSError:
         return []
     return [_policy_texts(project, path.relative_to(project)) for path in paths]

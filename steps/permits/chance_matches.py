@@ -127,9 +127,8 @@ def are_sparse(shared: Sequence[str], distinct: int, share_in_input: Callable[[l
 def _neighbouring_numbers(values: Sequence[str]) -> list[str]:
     """The numbers one step above and below each value. Salaries in whole thousands have a step of 1,000."""
     places = max(len(value.partition(".")[2]) for value in values)
-    step = Decimal(math.gcd(_ROUND, *(int(Decimal(value).scaleb(places)) for value in values))).scaleb(
-        -places
-    )
+    integers = (int(Decimal(value).scaleb(places)) for value in values)
+    step = Decimal(math.gcd(_ROUND, *integers)).scaleb(-places)
     return [f"{(Decimal(value) + move).normalize():f}" for value in values for move in (step, -step)]
 
 

@@ -17,7 +17,13 @@ from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.protocol.deciding.column_classes import stems
-from comity.protocol.deciding.value_obligations import CLASS_KEYS, CONDITIONS, Change, columns_of
+from comity.protocol.deciding.value_obligations import (
+    CLASS_KEYS,
+    CONDITIONS,
+    REPLACEMENTS,
+    Change,
+    columns_of,
+)
 from comity.steps.permits.obligations import CountObligation, all_obliged, changes_in, strictest, unfit
 from comity.steps.tables.formats import unwritable
 
@@ -91,6 +97,13 @@ def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> li
 def replaced_names(names: Collection[str], permitted: PermittedOutput) -> set[str]:
     """The columns whose values a permit replaces."""
     return {change.column for change in changes_of_columns(names, permitted) if change.code not in CONDITIONS}
+
+
+def filtering_names(names: Collection[str], permitted: PermittedOutput) -> list[str]:
+    """The columns by which a permit leaves out rows."""
+    terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
+    asked = (column for term in terms for column in columns_of(term.parameters, names))
+    return [name for column in asked for name in named(names, column)]
 
 
 def require_classes(names: Collection[str], permitted: PermittedOutput, what: str, cure: str) -> None:

@@ -81,11 +81,9 @@ class InputColumn:
     def has(self, hashes: Any) -> Any:
         """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
         own, _ = self._counted()
-        return (
-            own.take(own.searchsorted(hashes), mode="clip") == hashes
-            if len(own)
-            else np.zeros(len(hashes), bool)
-        )
+        if not len(own):
+            return np.zeros(len(hashes), bool)
+        return own.take(own.searchsorted(hashes), mode="clip") == hashes
 
     def are_rare(self, hashes: Any) -> Any:
         own, counts = self._counted()
@@ -201,10 +199,7 @@ class OutputColumn:
         deduplicated = without_repeats(cells)
         texts = spelled(deduplicated)
         rows = hashes_of(texts)
-        if (
-            self._in_any_source(np.sort(rows[:SAMPLE_VALUES])).any()
-            or self._in_any_source(np.sort(rows)).any()
-        ):
+        if any(self._in_any_source(np.sort(part)).any() for part in (rows[:SAMPLE_VALUES], rows)):
             self._texts.append(texts if deduplicated is cells else spelled(cells))
             self._rows.append(rows if deduplicated is cells else hashes_of(self._texts[-1]))
         else:
@@ -225,11 +220,9 @@ class OutputColumn:
         """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
         # `np.unique` would sort stably, which takes three times as long.
         order = self.rows.argsort()
-        return (
-            np.minimum.reduceat(order, np.flatnonzero(_differs_from_previous(self.rows[order])))
-            if len(order)
-            else order
-        )
+        if not len(order):
+            return order
+        return np.minimum.reduceat(order, np.flatnonzero(_differs_from_previous(self.rows[order])))
 
     @cached_property
     def distinct(self) -> Any:
@@ -339,9 +332,8 @@ class OutputColumn:
     def _is_filtered(self, source: InputColumn) -> bool:
         """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
         first = np.flatnonzero(self._first_rows < SAMPLE_VALUES)
-        if not chance_matches.is_irregular(
-            self._values(first[self._first_rows[first].argsort()]).to_pylist()
-        ):
+        in_row_order = self._values(first[self._first_rows[first].argsort()])
+        if not chance_matches.is_irregular(in_row_order.to_pylist()):
             return False
         rows = self.rows[:SAMPLE_VALUES]
         return source.has_with_gaps(rows[_differs_from_previous(rows)])

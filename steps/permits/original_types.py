@@ -119,13 +119,9 @@ def in_class_of(value: Any, whole: Any, table: Table, permitted: PermittedOutput
     polars: Any = importlib.import_module("polars")
     # The type of an Enum lists values, also those of rows that are left out.
     kinds = {name: whole.schema[name] for name in unchanged}
-    kept = kept.cast(
-        {
-            name: kind
-            for name, kind in kinds.items()
-            if kind != polars.Enum or not _may_withhold_rows(permitted)
-        }
-    )
+    if _may_withhold_rows(permitted):
+        kinds = {name: kind for name, kind in kinds.items() if kind != polars.Enum}
+    kept = kept.cast(kinds)
     return _in_class(kept.lazy() if is_query(value) else kept, value)
 
 

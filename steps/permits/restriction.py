@@ -99,16 +99,12 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
-        check_names(list(frame.columns), recorded=False)
         names = list(frame.columns)
-        tested = (
-            change.column for change in changes_of_columns(names, permitted) if change.code in CONDITIONS
-        )
-        wanted = {
-            *permitted.allowed(names),
-            *(name for obliged in groups_for(names, permitted) for name in obliged.columns),
-            *tested,
-        }
+        check_names(names, recorded=False)
+        changes = changes_of_columns(names, permitted)
+        wanted = {change.column for change in changes if change.code in CONDITIONS}
+        wanted.update(permitted.allowed(names))
+        wanted.update(name for obliged in groups_for(names, permitted) for name in obliged.columns)
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
     table = arrow_table(value)
@@ -189,15 +185,10 @@ def _within_columns(
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
         table = table.select(names)
-        require_flat(
-            chain(nested_columns(table.schema), _columns_with_json_keys(table, [*dropped, *removed])),
-            permitted,
-        )
+        require_flat(_columns_with_fields(table, [*dropped, *removed]), permitted)
     if replaces_class(permitted):
         replaced = replaced_names(table.column_names, permitted)
-        require_flat(
-            chain(nested_columns(table.schema), _columns_with_json_keys(table, sorted(replaced))), permitted
-        )
+        require_flat(_columns_with_fields(table, sorted(replaced)), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
         table = without_attributes(_without_unused_values(table))
     return table, removed
@@ -357,16 +348,13 @@ def _keep_large_groups(
             break
     else:
         raise endless()
-    return [
-        WithheldForm(
-            MIN_GROUP_ROWS,
-            ", ".join(columns),
-            int(rows[withheld[columns]].sum()),
-            _group_labels(codes[withheld[columns]], values),
-        )
-        for columns, (codes, values) in groups.items()
-        if withheld[columns].any()
-    ]
+    reports: list[WithheldForm] = []
+    for columns, (codes, values) in groups.items():
+        removed = withheld[columns]
+        if removed.any():
+            labels = _group_labels(codes[removed], values)
+            reports.append(WithheldForm(MIN_GROUP_ROWS, ", ".join(columns), int(rows[removed].sum()), labels))
+    return reports
 
 
 def numbers_in(column: Any, name: str) -> Any:
@@ -468,6 +456,10 @@ def nested_columns(schema: Any) -> Iterator[str]:
     """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
     marked = {name for name, marks in marks_in(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)}
     return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
+
+
+def _columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+    return chain(nested_columns(table.schema), _columns_with_json_keys(table, withheld))
 
 
 def _columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:

@@ -72,17 +72,13 @@ class OutputUnderPermit:
     place: DataPlace | None
 
     @property
-    def is_declared(self) -> bool:
-        return bool(self.declared)
-
-    @property
     def restricts(self) -> bool:
         return withholds(self.permitted)
 
     @property
     def is_strict(self) -> bool:
         """Whether a policy limits the content, so that a result which nobody has seen gets no record."""
-        return self.restricts or (bool(self.permitted.columns) and not self.is_declared)
+        return self.restricts or (bool(self.permitted.columns) and not self.declared)
 
     @property
     def must_see(self) -> bool:
@@ -100,19 +96,13 @@ class OutputUnderPermit:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = (
-            "its function returns no value"
-            if kind is NoneType
-            else f"{with_article(kind.__name__)} is not a table"
-        )
+        what = f"{with_article(kind.__name__)} is not a table"
+        if kind is NoneType:
+            what = "its function returns no value"
         if self.needs_place(kind) and self.place is None:
             return self.unseen(what)
-        if (
-            self._undeclared()
-            and self.place is None
-            and issubclass(kind, NO_ROWS)
-            and self._allows_declared()
-        ):
+        may_hide_class = self._undeclared() and self.place is None and issubclass(kind, NO_ROWS)
+        if may_hide_class and self._allows_declared():
             return self.unseen(what)
         if not self.restricts or kind is object or is_held or is_spark_frame(kind):
             return ""
@@ -178,6 +168,4 @@ class OutputUnderPermit:
             + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.in_words() else ""): None
             for cause in self.answer.causes
         }
-        return (
-            "; ".join(reasons) or f"the {'definition' if self.is_declared else 'policy'} lists other columns"
-        )
+        return "; ".join(reasons) or f"the {'definition' if self.declared else 'policy'} lists other columns"

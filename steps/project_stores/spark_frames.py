@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from comity.node.client import PermittedOutput
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type
-from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, REPLACEMENTS, Change, columns_of
+from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
 from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured
@@ -20,7 +20,7 @@ from comity.steps.engines.port import Function
 from comity.steps.engines.restricting import narrowed, taken_out
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
-from comity.steps.permits.column_names import allowed_names, any_case, named
+from comity.steps.permits.column_names import allowed_names, any_case, filtering_names
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
 from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, unwritable
@@ -112,9 +112,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
         try:
             checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
             require_within(checked, permitted)
-            terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
-            asked = (column for term in terms for column in columns_of(term.parameters, checked.names))
-            names = [name for column in asked for name in named(checked.names, column)]
+            names = filtering_names(checked.names, permitted)
             count, *distinct = checked.counts(names)
         except BaseException:
             free(kept)
@@ -179,12 +177,9 @@ def frame_content(frame: Any) -> MeasuredVersion:
 
 def as_applied(measurement: MeasuredVersion) -> MeasuredVersion:
     """The content of a stored frame that Comity has brought within its permit."""
-    is_own = measurement.media_type == engine_type(Spark.dialect, is_applied=False)
-    return (
-        replace(measurement, media_type=engine_type(Spark.dialect, is_applied=True))
-        if is_own
-        else measurement
-    )
+    if measurement.media_type != engine_type(Spark.dialect, is_applied=False):
+        return measurement
+    return replace(measurement, media_type=engine_type(Spark.dialect, is_applied=True))
 
 
 def columns_alone(frame: Any, permitted: PermittedOutput) -> MeasuredVersion:

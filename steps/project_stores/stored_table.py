@@ -19,10 +19,10 @@ from comity.node.client import PermittedOutput
 from comity.node.client.value_forms import PermitValues
 from comity.node.subjects.subject_index import subject_text
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
+from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS, Change
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, named
+from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, filtering_names, named
 from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     NAMED_MAX,
@@ -144,9 +144,8 @@ def _fitted(
             f"the new table {' and '.join(parts)}, compared with the one in the database: return the same columns, or"
             " change that table first",
         )
-    if has_rows and (
-        required := [name for name, source in sources.items() if source in withheld and name in kept.required]
-    ):
+    required = [name for name, source in sources.items() if source in withheld and name in kept.required]
+    if has_rows and required:
         raise unwritable(
             "columns_changed",
             f"the permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, and the table in the database declares"
@@ -160,9 +159,7 @@ def _fitted(
 
 def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     """The number of values in each column of a table by which a permit leaves out rows."""
-    terms = (term for term in permitted.obligations if term.code not in REPLACEMENTS)
-    asked = [column for term in terms for column in columns_of(term.parameters, table.column_names)]
-    return {name: len(_texts(table, name)) for column in asked for name in named(table.column_names, column)}
+    return {name: len(_texts(table, name)) for name in filtering_names(table.column_names, permitted)}
 
 
 def placed_content(
@@ -220,27 +217,21 @@ def within_permit(
         UnwritableError: the table has more than the permit allows.
     """
     if seen.frame is None:
-        return _within_permit(measurement, seen, _Stored(seen, held, summary), held, summary)
+        return _within_permit(measurement, _Stored(seen, held, summary))
     if is_in_engine(measurement.media_type) and measurement.bound_by == "table":
         seen = replace(seen, rows=partial(int, measurement.rows))
     with in_spark(seen.frame, hides=True) as (engine, rows):
         stored = _StoredFrame(seen, held, summary, FrameRows(engine, rows, "older"))
-        return _within_permit(measurement, seen, stored, held, summary)
+        return _within_permit(measurement, stored)
 
 
-def _within_permit(
-    measurement: MeasuredVersion,
-    seen: SeenTable,
-    stored: _Stored,
-    held: OutputUnderPermit,
-    summary: ValueSummary,
-) -> MeasuredVersion:
+def _within_permit(measurement: MeasuredVersion, stored: _Stored) -> MeasuredVersion:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
-    asked = list(held.permitted.obligations) if summary.had_data else []
+    asked = list(stored.held.permitted.obligations) if stored.summary.had_data else []
     try:
         if any(term.code not in REPLACEMENTS for term in asked) and not stored.has_more():
             asked = [term for term in asked if term.code in REPLACEMENTS]
-        columns = require_within(stored, replace(held.permitted, obligations=asked))
+        columns = require_within(stored, replace(stored.held.permitted, obligations=asked))
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
@@ -254,7 +245,7 @@ def _within_permit(
     if stored.has_own_column:
         return replace(measurement, columns=())
     with contextlib.suppress(Exception):
-        measurement = replace(measurement, rows=seen.rows())
+        measurement = replace(measurement, rows=stored.seen.rows())
     return replace(measurement, columns=columns)
 
 
@@ -265,33 +256,30 @@ class _Stored(Result):
         has_own_column: the store has added a column that the definition does not declare.
     """
 
-    def __init__(self, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary) -> None:
-        withheld = given.restricted.columns_withheld if given.restricted is not None else ()
+    def __init__(self, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
+        withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
         super().__init__(seen.names, seen.parts, "older", any_case, withheld, "its store still")
-        self._seen, self._held, self._given = seen, held, given
+        self.seen, self.held, self.summary = seen, held, summary
         self.has_own_column = False
 
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
-        if not self._given.had_data:
+        if not self.summary.had_data:
             return
         allowed = set(names)
-        if self._seen.schemas is not None:
-            allowed &= {name for schema in self._seen.schemas() for name in nested_columns(schema)}
+        if self.seen.schemas is not None:
+            allowed &= {name for schema in self.seen.schemas() for name in nested_columns(schema)}
         for part in self.parts_of(sorted(allowed)) if allowed else ():
             nested = (name for name in nested_columns(part.schema) if name in allowed)
             yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 
     def require_without(self, names: Sequence[str]) -> None:
-        summary, returned = self._given, [*(self._given.names or ()), *self.withheld]
+        summary, returned = self.summary, [*(self.summary.names or ()), *self.withheld]
         for name in names:
             is_added = summary.names is not None and not named(returned, name)
             if not self._has_values(name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
                 continue
-            if (
-                is_added
-                and not self._held.is_strict
-                and (not summary.had_data or self._seen.rows() <= summary.rows)
-            ):
+            may_be_own = is_added and not self.held.is_strict
+            if may_be_own and (not summary.had_data or self.seen.rows() <= summary.rows):
                 self.has_own_column = True
                 return
             text = (
@@ -307,9 +295,9 @@ class _Stored(Result):
 
     def has_more(self) -> bool:
         """Whether the table has other rows beside the new ones."""
-        return self._seen.rows() > self._given.rows or any(
+        return self.seen.rows() > self.summary.rows or any(
             len(pc.unique(pa.chunked_array(list(self._texts(name)), pa.string()))) > count
-            for column, count in self._given.distinct.items()
+            for column, count in self.summary.distinct.items()
             for name in named(self.names, column)
         )
 
@@ -325,9 +313,9 @@ class _StoredFrame(_Stored):
     """A stored table that Spark reads. Only numbers reach this process."""
 
     def __init__(
-        self, seen: SeenTable, held: OutputUnderPermit, given: ValueSummary, rows: FrameRows
+        self, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary, rows: FrameRows
     ) -> None:
-        super().__init__(seen, held, given)
+        super().__init__(seen, held, summary)
         self._rows = rows
 
     def meets(self, change: Change, values: PermitValues) -> bool:
@@ -342,9 +330,10 @@ class _StoredFrame(_Stored):
         return self._rows.too_few(obliged)
 
     def has_more(self) -> bool:
-        before = {name: n for column, n in self._given.distinct.items() for name in named(self.names, column)}
+        distinct = self.summary.distinct
+        before = {name: count for column, count in distinct.items() for name in named(self.names, column)}
         now = self._rows.counts(list(before))
-        return any(count > new for count, new in zip(now, [self._given.rows, *before.values()], strict=True))
+        return any(count > new for count, new in zip(now, [self.summary.rows, *before.values()], strict=True))
 
     def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
         del are_numbers_none

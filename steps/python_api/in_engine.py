@@ -136,8 +136,7 @@ class InEngine(Place):
             if course.has_permit:
                 target.warn(f"{reads}. Its columns have no classes, and no lineage.")
 
-    def drop(self, course: Course) -> None:
-        del course
+    def drop(self) -> None:
         self._query = None
 
 

@@ -101,7 +101,7 @@ class Place(ABC):
         """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
 
     @abstractmethod
-    def drop(self, course: Course) -> None:
+    def drop(self) -> None:
         """Forget what was written. A version that the node may have recorded stays for the next process."""
 
 

@@ -92,8 +92,7 @@ class InStore(Place):
         self._output.record()
         return self._output.versions[0]
 
-    def drop(self, course: Course) -> None:
-        del course
+    def drop(self) -> None:
         output, self._output, self._ungoverned = self._output, None, None
         if output is not None:
             with closing(output):
@@ -133,8 +132,7 @@ class Unstaged(Place):
         output.record()
         return output.versions[0]
 
-    def drop(self, course: Course) -> None:
-        del course
+    def drop(self) -> None:
         self._output = self._table = None
 
 
@@ -204,17 +202,14 @@ class WithCaller(Unstaged):
         if is_batch_frame(self._table):
             if summary.is_counted:
                 spark_frames.release(self._table, loaded)
-            content, seen = (
-                loaded_content(loaded)[0],
-                seen_in(spark_frames.with_all_columns(self._table, self._load)),
-            )
+            content, _ = loaded_content(loaded)
+            seen = seen_in(spark_frames.with_all_columns(self._table, self._load))
             if seen is None or content.bound_by == "nothing":
                 raise unwritable("output_not_bound", "`load` returns no table", asset=held.permitted.asset)
             return as_applied(within_permit(content, seen, held, summary))
         if (lake := snapshot(self.asset, loaded)) is not None:
-            return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(
-                summary, lake
-            )
+            output = self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)
+            return output.stored(summary, lake)
         _, loaded = self._content_of(loaded)
         content = placed_content(lambda *_: loaded, held, summary, must_see=held.must_see)
         if content.bound_by == "nothing":
@@ -232,7 +227,8 @@ class WithLocalNode(Unstaged):
         self._folder = AssetFolder(folder, shared=False)
         # The path has checked parts, without the ending that a table would have.
         named = self._folder.path(asset.slot.path, "", "pickle").with_suffix("")
-        self.file = named.joinpath(*filter(_is_name, asset.partition.replace("|", "/").split("/")))
+        parts = asset.partition.replace("|", "/").split("/")
+        self.file = named.joinpath(*(part for part in parts if part not in ("", ".", "..")))
 
     def parsed(self, version: StoredVersion[Any]) -> object:
         # Only this user can write the folder, and the node has vouched for these bytes if a policy covers them.
@@ -281,9 +277,8 @@ def places_of(
             text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
-    return [_own_place(asset, default) for asset in inputs], [
-        _own_place(asset, default, inputs) for asset in outputs
-    ]
+    reading = [_own_place(asset, default) for asset in inputs]
+    return reading, [_own_place(asset, default, inputs) for asset in outputs]
 
 
 def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:
@@ -316,7 +311,3 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
     )
     place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
     return place
-
-
-def _is_name(part: str) -> bool:
-    return part not in ("", ".", "..")

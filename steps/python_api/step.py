@@ -232,11 +232,8 @@ class Step:
         """
         if isinstance(kind, type) and is_spark_frame(kind):
             return self._frame(asset, partition, columns)
-        wanted = WantedTableType(
-            PANDAS if kind is None else WantedTableType.of(kind, None).kind,
-            by_partition=False,
-            columns=columns,
-        )
+        table_kind = PANDAS if kind is None else WantedTableType.of(kind, None).kind
+        wanted = WantedTableType(table_kind, by_partition=False, columns=columns)
         if wanted.kind is None or isinstance(columns, str):
             raise ConfigError(
                 "read() takes a class of tables of pandas, polars, Arrow or DuckDB, and a list of columns"
@@ -244,10 +241,9 @@ class Step:
         places = self._places_named(self._inputs, "inputs", asset, partition)
         with _refusing(ReadRefused, f"{asset} is not read", self._course):
             tables: list[Any] = [place.parsed(self._input_version(place, loads=True)) for place in places]
-            names = (
-                name for table in tables for name in getattr(table, "column_names", None) or table.columns
-            )
-            self._columns_read.setdefault(asset, set()).update(names)
+            names = self._columns_read.setdefault(asset, set())
+            for part in tables:
+                names.update(getattr(part, "column_names", None) or part.columns)
             table = wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
             self._course.note_loaded(
                 places[0].name, table, (partition, tuple(() if columns is None else columns))
@@ -260,11 +256,9 @@ class Step:
             frames = [place.frame(partial(self._input_version, place)) for place in places]
         frame = reduce(lambda one, other: one.unionByName(other), frames)
         self._columns_read.setdefault(asset, set()).update(frame.columns)
-        return (
-            frame
-            if columns is None
-            else frame.select([frame[f"`{name.replace('`', '``')}`"] for name in columns])
-        )
+        if columns is None:
+            return frame
+        return frame.select([frame[f"`{name.replace('`', '``')}`"] for name in columns])
 
     def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
         """Apply the permit to a table, and stage the result. No reader sees it before the block ends.
@@ -289,14 +283,11 @@ class Step:
         read = set[str]().union(*self._columns_read.values()) if has_read_all else None
         place.asset.require_notes_fit(columns_in(table), read)
         with _refusing(WriteRefused, f"{asset} is not written", self._course):
-            place.drop(self._course)
+            place.drop()
             place.write(self._course, place.table_of(table))
         if self._course.answer.in_audit_mode:
-            advise(
-                self._course.client,
-                place.name,
-                lambda: place.store.described(table) if place.store else table,
-            )
+            store = place.store
+            advise(self._course.client, place.name, lambda: store.described(table) if store else table)
         self._written[id(place)] = place
 
     def _places_named(
@@ -419,7 +410,7 @@ class Step:
         for place in self._outputs:
             # The next writer deletes a staged version that the disk does not let go now.
             with contextlib.suppress(FileError):
-                place.drop(self._course)
+                place.drop()
 
 
 @contextlib.contextmanager
@@ -454,9 +445,7 @@ def _governed(
     except StepError as exc:
         course.say_failed(exc.codes)
         if exc.is_local:
-            assets = sorted({output.asset for output in form.outputs})
-            refusal = RefusalForm(form.run, form.step, assets, f"Comity: {exc}", exc.codes)
-            asking.say_refused(PatientClient(course.client, 0.0), refusal)
+            course.say_stopped(f"Comity: {exc}", exc.codes)
         raise
     except BaseException as exc:
         if isinstance(exc, SystemExit):
