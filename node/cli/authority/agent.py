@@ -59,7 +59,7 @@ def list_agents(at: CommonOptions) -> None:
 
     def cells(row: Any) -> Sequence[object]:
         newest = next(
-            (each for each in row["credentials"] if each["state"] == "in force"), row["credentials"][0]
+            (entry for entry in row["credentials"] if entry["state"] == "in force"), row["credentials"][0]
         )
         by = _name(newest["delegators"][0], own) if newest["delegators"] else row["member"]
         today = row["requests_today"] if row["member"] == own else "-"
@@ -89,18 +89,18 @@ def show_agent(
     limit: Annotated[int, number(1, 1_000, "The maximum number of requests on one page.")] = 50,
 ) -> None:
     """Show an agent's delegations, and everything that it has requested, received and materialized."""
-    said = _client(at).agent(name, before, seconds_of("--since", since), limit)
-    show(said, at.as_json, lambda out: _say_agent(out, said, at.hand().config().member))
+    agent = _client(at).agent(name, before, seconds_of("--since", since), limit)
+    show(agent, at.as_json, lambda out: _say_agent(out, agent, at.hand().config().member))
 
 
 def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
     out.print(f"{agent['agent']}: {agent['state']}")
     for row in agent["credentials"]:
-        by = ", under ".join(_name(each, own) for each in row["delegators"]) or row["member"]
+        by = ", under ".join(_name(name, own) for name in row["delegators"]) or row["member"]
         out.print(
             f"  {short(row['credential'])} in {row['coalition_name']}: {_state(row)}; delegated by {by}"
         )
-        out.print(f"    {_terms(row)}")
+        out.print(f"    {_bounds_in_words(row)}")
     if agent["member"] != own:
         out.print("Only its own node knows its queries.")
     elif not agent["calls"]:
@@ -108,7 +108,7 @@ def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
     else:
         out.print(f"Calls, the newest first. Today, {counted(agent['requests_today'], 'request')} counted:")
     for call in agent["calls"]:
-        out.print(f"  {when(call['at'])} {call['tool']}: {_became(call)} ({call['request']})")
+        out.print(f"  {when(call['at'])} {call['tool']}: {_call_outcome(call)} ({call['request']})")
         for argument_name, value in call["arguments"].items():
             for place, line in enumerate(str(value).splitlines()):
                 out.print(f"    {'' if place else argument_name:8}| {line}")
@@ -119,14 +119,14 @@ def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
     if agent["intents"]:
         out.print(f"Its other intents. `comity intent list --person {agent['agent']}` has all:")
     for intent in agent["intents"]:
-        assets = ", ".join(each["asset"] for each in intent["assets"])
+        assets = ", ".join(output["asset"] for output in intent["assets"])
         out.print(f"  {when(intent['at'])} {assets}: {intent['standing']} ({short(intent['intent'])})")
 
 
-def _terms(row: AgentCredential) -> str:
+def _bounds_in_words(row: AgentCredential) -> str:
     """The bounds of a delegation in words."""
     reads, makes = (
-        ", ".join(each.removeprefix(f"{row['member']}/") for each in patterns) or "nothing"
+        ", ".join(pattern.removeprefix(f"{row['member']}/") for pattern in patterns) or "nothing"
         for patterns in (row["reads"], row["makes"])
     )
     limits = [(row["requests_max"], "request", "a day"), (row["rows_max"], "row", "an answer")]
@@ -134,11 +134,11 @@ def _terms(row: AgentCredential) -> str:
     return (
         f"reads {reads}; makes {makes}; as {', '.join(row['classes'])}, for {purposes},"
         f" in {', '.join(row['realms'])}, until {minute(row['not_after'])}"
-        + "".join(f"; {counted(most, noun)} {each}" for most, noun, each in limits if most)
+        + "".join(f"; {counted(most, noun)} {per}" for most, noun, per in limits if most)
     )
 
 
-def _became(call: AgentCall) -> str:
+def _call_outcome(call: AgentCall) -> str:
     if call["code"]:
         return f"{call['outcome']}, {call['code']}" + (f": {call['detail']}" if call["detail"] else "")
     if call["version"]:
@@ -158,9 +158,9 @@ def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
     return [
         row
-        for each in agents
-        if each["member"] == own
-        for row in each["credentials"]
+        for agent in agents
+        if agent["member"] == own
+        for row in agent["credentials"]
         if meant in ("", row["coalition"])
     ]
 
@@ -215,11 +215,11 @@ def suspend(
         if (_is_usable(row) or (row["state"] == "suspended" and not row["suspensions"]))
         and (name or owner.author_above(row) is not None)
     ]
-    did = f"Suspended until {when(ends)}" if ends else "Suspended"
-    _publish(at, did, rows, [owner.suspension(row, ends) for row in rows], wait)
+    verb = f"Suspended until {when(ends)}" if ends else "Suspended"
+    _publish(at, verb, rows, [owner.suspension(row, ends) for row in rows], wait)
 
 
-def _add_continuing(verb: str, text: str, *examples: str) -> None:
+def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
     """Add `resume` or `narrow`. They have the same options."""
 
     def run(
@@ -243,27 +243,27 @@ def _add_continuing(verb: str, text: str, *examples: str) -> None:
     ) -> None:
         from comity.node.signing.agents import Narrowing
 
-        wish = Narrowing(
+        narrowing = Narrowing(
             read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
         )
-        if verb == "narrow" and wish == Narrowing():
+        if verb == "narrow" and narrowing == Narrowing():
             raise ConfigError(
                 "say what to narrow: --read, --asset, --read-only, --purpose, --days, or a limit"
             )
-        _continue(at, name, key, wish, wait, is_suspended=verb == "resume")
+        _reissue(at, name, key, narrowing, wait, is_suspended=verb == "resume")
 
     run.__doc__ = text
     command(app, verb, *examples)(run)
 
 
-_add_continuing(
+_add_reissuing_command(
     "resume",
     "Let a suspended agent work again, in all coalitions: as before, or narrowed by the options.\n\n"
     "It gets a new credential from the same delegator, which `comity mcp` finds by itself.",
     "comity agent resume agent/a1 --key me.pem",
     "comity agent resume a1 --key me.pem --read-only",
 )
-_add_continuing(
+_add_reissuing_command(
     "narrow",
     "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\nIts credential is"
     " suspended, and it gets a narrower one from the same delegator. The results of running work are discarded.",
@@ -272,19 +272,19 @@ _add_continuing(
 )
 
 
-def _continue(
-    at: SigningOptions, name: str, key: Path | None, wish: Narrowing, wait: int, *, is_suspended: bool
+def _reissue(
+    at: SigningOptions, name: str, key: Path | None, narrowing: Narrowing, wait: int, *, is_suspended: bool
 ) -> None:
     owner, rows = _owner(at, key), _credentials(at, name)
     states = ("suspended",) if is_suspended else ("in force", "not yet")
     chosen = [row for row in rows if row["current"] and row["state"] in states]
     if not chosen:
         other = "narrow" if is_suspended else "resume"
-        said = "not suspended" if is_suspended else "without a credential in force"
+        state = "not suspended" if is_suspended else "without a credential in force"
         raise ConfigError(
-            f"{name} is {said}: `comity agent show {name}` says more; perhaps you mean `comity agent {other}`"
+            f"{name} is {state}: `comity agent show {name}` says more; perhaps you mean `comity agent {other}`"
         )
-    issued = owner.continuing(chosen, wish)
+    issued = owner.continuing(chosen, narrowing)
     # A suspension with an end would let the wider credential come back.
     old = [row for row in rows if _is_usable(row) and (not is_suspended or row["suspended_until"])]
     signed = [*(owner.suspension(row, reason="replaced") for row in old), *issued]
@@ -292,7 +292,7 @@ def _continue(
 
 
 def _publish(
-    at: SigningOptions, did: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
+    at: SigningOptions, verb: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
 ) -> None:
     """Publish records in their order, and say who has acknowledged those that take something back."""
     from comity.node.signing.agents import acknowledged
@@ -300,38 +300,40 @@ def _publish(
     hand = at.hand()
     for record in signed:
         hand.within(record.header.coalition).deliver(record, None)
-    taken_back = [each for each in signed if each.header.kind != "credential"]
+    taken_back = [record for record in signed if record.header.kind != "credential"]
     names = {row["coalition"]: row["coalition_name"] for row in rows}
     reached = [
         {**row, "coalition": names.get(coalition := (record.header.coalition or b"").hex(), coalition)}
         for record, row in zip(taken_back, acknowledged(hand, taken_back, wait), strict=True)
     ]
     agents = sorted({row["subject"] for row in rows})
-    new = {each.id.hex() for each in signed}
-    issued = [row for each in _client(at).agents() for row in each["credentials"] if row["credential"] in new]
+    new = {record.id.hex() for record in signed}
+    issued = [
+        row for agent in _client(at).agents() for row in agent["credentials"] if row["credential"] in new
+    ]
     value: dict[str, Any] = {"agents": agents, "suspensions": reached, "credentials": issued}
 
     def say(out: Console) -> None:
         out.print(
-            f"{did}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now."
+            f"{verb}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now."
         )
         for row in issued:
-            out.print(f"  in {row['coalition_name']} it now {_terms(row)}")
-        for line in dict.fromkeys(map(_reached, reached)):
+            out.print(f"  in {row['coalition_name']} it now {_bounds_in_words(row)}")
+        for line in dict.fromkeys(map(_acknowledgement_line, reached)):
             out.print(f"  {line}")
 
     show(value, at.as_json, say)
-    if wait and not all(each["effective"] for each in reached):
+    if wait and not all(row["effective"] for row in reached):
         raise typer.Exit(NEGATIVE)
 
 
-def _reached(row: Any) -> str:
-    said = f"in {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'nobody'}"
+def _acknowledgement_line(row: Any) -> str:
+    opening = f"in {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'nobody'}"
     if not row["missing"]:
-        return f"{said}: all members"
+        return f"{opening}: all members"
     effect = (
         "a quorum has it"
         if row["effective"]
         else "no quorum has it yet, but this node refuses the agent already"
     )
-    return f"{said}; not yet by {', '.join(row['missing'])}: {effect}"
+    return f"{opening}; not yet by {', '.join(row['missing'])}: {effect}"

@@ -163,13 +163,13 @@ def issue(
     from comity.node.signing.credentials import CredentialOptions, issued, wider_than_before
 
     hand = at.hand().holding(under or previous)
-    wish = CredentialOptions(
+    options = CredentialOptions(
         subject=subject,
         kind=kind,
         classes=tuple(authority_class),
         public=public,
         node_key=node_key,
-        actions=tuple(each.value for each in action or (Action.MATERIALIZE,)),
+        actions=tuple(choice.value for choice in action or (Action.MATERIALIZE,)),
         assets=tuple(asset or ()),
         purposes=tuple(purpose or ()),
         realms=tuple(realm or ("production",)),
@@ -180,7 +180,7 @@ def issue(
         requests_max=requests_per_day,
         rows_max=rows_per_answer,
     )
-    record, body = issued(hand, wish, under=under, key=key, organization_key=at.organization_key)
+    record, body = issued(hand, options, under=under, key=key, organization_key=at.organization_key)
     warnings = credential_warnings(hand, body, named=bool(asset or read)) + wider_than_before(
         hand, previous, body
     )
@@ -204,7 +204,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
     warnings: list[str] = []
     if known is not None:
         warnings += known.class_warnings(body.classes) + known.purpose_warnings(body.purposes)
-        warnings += known.asset_warnings(source_of(each) or each for each in body.assets)
+        warnings += known.asset_warnings(source_of(pattern) or pattern for pattern in body.assets)
     if "approve" in body.actions and not named:
         warnings.append(
             f"it approves only intents for {', '.join(body.assets)}: to approve partners' intents, name their assets "
@@ -216,7 +216,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
 def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
     from comity.protocol.deciding.extracts import source_of
 
-    named = [f"extracts of {source_of(each)}" if source_of(each) else each for each in body.assets]
+    named = [f"extracts of {source_of(asset)}" if source_of(asset) else asset for asset in body.assets]
     console.print(f"Credential {record.id.hex()}")
     console.print(f"  {body.subject} may {', '.join(body.actions)} {', '.join(named)}")
     purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
@@ -325,15 +325,15 @@ def revoke(
     } | done
     reach = awaited_revocation(hand, record, wait) if wait and out is None else None
     if reach is not None:
-        found: Mapping[str, object] = reach
-        value |= {each: found[each] for each in ("acknowledged", "missing", "quorum", "effective")}
+        fields: Mapping[str, object] = reach
+        value |= {name: fields[name] for name in ("acknowledged", "missing", "quorum", "effective")}
 
     def say(console: Console) -> None:
         again = " again: it was revoked before" if before.revoked else ""
         whose = f" of {before.subject}" if before.subject else ""
         console.print(f"Revoked the credential{whose} {value['revoked']}{again}")
-        told = ", ".join(value.get("told", ())) or "nobody else"
-        where = f"written to {out}" if out is not None else f"published, told {told}"
+        members = ", ".join(value.get("told", ())) or "nobody else"
+        where = f"written to {out}" if out is not None else f"published, told {members}"
         console.print(f"  the revocation is record {record.id.hex()}, {where}")
         for counterpart in elsewhere:
             state = "revoked, too" if counterpart["revocation"] else "still in force: revoke it, too"
@@ -341,14 +341,14 @@ def revoke(
                 f"  its counterpart {short(counterpart['record'])} in {counterpart['coalition']} is {state}"
             )
         if before.automation:
-            left = ", ".join(short(each) for each in before.others)
+            left = ", ".join(short(other) for other in before.others)
             console.print(
                 f"  runs without a ticket now use the newest credential that is left: {left}"
                 if left
                 else "  this node has no other credential for runs without a ticket"
             )
         if reach is not None:
-            console.print(f"  {_reached(reach)}")
+            console.print(f"  {_revocation_progress(reach)}")
 
     show(value, at.as_json, say)
     if reach is not None and not reach["effective"]:
@@ -367,18 +367,18 @@ def _counterparts(
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:
         there = hand.within(counterpart.header.coalition)
-        said = author and revocation_of(
+        record = author and revocation_of(
             replace(author, coalition=counterpart.header.coalition), counterpart, reason
         )
-        signed += [said] if said else []
-        revocation = said.id.hex() if said else ""
+        signed += [record] if record else []
+        revocation = record.id.hex() if record else ""
         rows.append(
             {"coalition": there.coalition().name, "record": counterpart.id.hex(), "revocation": revocation}
         )
     return rows, signed
 
 
-def _reached(row: RevocationEntry) -> str:
+def _revocation_progress(row: RevocationEntry) -> str:
     """Return the progress of a revocation, in words."""
     count = f"{len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])} members acknowledged it"
     if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
@@ -401,10 +401,10 @@ def list_revocations(at: ListOptions) -> None:
         at,
         ("REVOKES", "REASON", "AT", "EFFECTIVE", "KIND", "RECORD"),
         lambda revocation: (
-            " ".join(_named(target) for target in revocation["takes_back"]),
+            " ".join(_holder_or_id(target) for target in revocation["takes_back"]),
             revocation["reason"],
             minute(revocation["at"]),
-            _reached(revocation),
+            _revocation_progress(revocation),
             revocation["kind"],
             short(revocation["record"]),
         ),
@@ -412,7 +412,7 @@ def list_revocations(at: ListOptions) -> None:
     )
 
 
-def _named(target: RevokedRecord) -> str:
+def _holder_or_id(target: RevokedRecord) -> str:
     """Return the holder of a revoked record, or its id."""
     name = target["subject"] or short(target["record"])
     if not target["kind"]:

@@ -192,14 +192,14 @@ def stolen(
     With --new, a new key gets the same authority. For `node` the node has to run: it tells the others its new keys,
     and the old ones are revoked when you restart it.
     """
-    doubted = _doubted(since)
+    doubted = _time_of_theft(since)
     if whose == NODE:
         _renew(at, days=days, since=doubted)
         return
     _replace(at, whose, new, reason="key_stolen", since=doubted)
 
 
-def _doubted(since: str) -> int:
+def _time_of_theft(since: str) -> int:
     """Return the time from which signatures of a key are in doubt, in seconds since 1970.
 
     Raises:
@@ -219,8 +219,8 @@ def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Se
     from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
 
     hand = at.hand()
-    taken = KeyTheft(since) if since is not None else None
-    renewed = renew(hand, at.organization_key, days=days, again=again, taken=taken)
+    theft = KeyTheft(since) if since is not None else None
+    renewed = renew(hand, at.organization_key, days=days, again=again, taken=theft)
 
     def say(out: Console) -> None:
         has = "has a new key" if renewed.new_key else "keeps its key"
@@ -315,29 +315,29 @@ def _replace(at: SigningOptions, whose: str, new: Path | None, *, reason: str, s
     hand = at.hand()
     # Check this before anything is signed: without a node, no member would learn of the records.
     hands_of(hand)[0].operator().status()
-    found = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
-    for record in (*(back for _, back in found.revoked), *found.issued):
+    change = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
+    for record in (*(back for _, back in change.revoked), *change.issued):
         hand.deliver(record, None)
     value = {
-        "revoked": [{"credential": r.id.hex(), "revocation": back.id.hex()} for r, back in found.revoked],
-        "issued": [record.id.hex() for record in found.issued],
-        "to_delegate": list(found.to_delegate),
+        "revoked": [{"credential": r.id.hex(), "revocation": back.id.hex()} for r, back in change.revoked],
+        "issued": [record.id.hex() for record in change.issued],
+        "to_delegate": list(change.to_delegate),
     }
 
     def say(out: Console) -> None:
-        for record, back in found.revoked:
+        for record, back in change.revoked:
             subject = credential_body(record).subject
             out.print(f"Revoked: {short(record.id.hex())} of {subject}, by {short(back.id.hex())}")
-        for record in found.issued:
+        for record in change.issued:
             body = credential_body(record)
             out.print(
                 f"Issued to the new key: {record.id.hex()} for {body.subject}, until {when(body.not_after)}"
             )
-        for subject in found.to_delegate:
+        for subject in change.to_delegate:
             out.print(
                 f"{subject} had delegated to the old key, and has to delegate again: comity credential issue --under"
             )
-        if not found.issued and new is None:
+        if not change.issued and new is None:
             out.print(
                 "Nobody has this authority now. To give it to a new key: comity credential issue --public FILE"
             )

@@ -42,10 +42,10 @@ def seal(
         done = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home)).seal(
             place, shown.told
         )
-    said = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
+    line = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
     if not (done.changed or done.already or done.problems):
-        said = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."
-    _show(done, said, as_json=as_json)
+        line = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."
+    _show(done, line, as_json=as_json)
 
 
 @command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
@@ -71,19 +71,19 @@ def unseal(
 
     if backup is None:
         hand_of(home, None).require_made()
-    found = (
+    secrets = (
         sealing_secrets_in(backup) if backup is not None else all_secrets(hand_of(home, None).home).values()
     )
-    if not found:
+    if not secrets:
         raise ConfigError(
             f"{backup or 'the node directory'} has no secret for sealed files: name a newer --backup"
         )
     with work("unsealing", as_json=as_json) as shown:
-        done = sealing_in_place.unseal(folder, {secret_id(each): each for each in found}, shown.told)
+        done = sealing_in_place.unseal(folder, {secret_id(secret): secret for secret in secrets}, shown.told)
     _show(done, f"Unsealed {counted(done.changed, 'file')}.", as_json=as_json)
 
 
 def _show(done: SealingResult, headline: str, *, as_json: bool) -> None:
-    show_lines(asdict(done), as_json, headline, *(f"Left as it is: {each}" for each in done.problems))
+    show_lines(asdict(done), as_json, headline, *(f"Left as it is: {problem}" for problem in done.problems))
     if done.problems:
         raise typer.Exit(NEGATIVE)

@@ -72,8 +72,8 @@ def take(
             f"this node has another key for {purpose}. With --new, its old pseudonyms join no new ones"
         )
     warn(_keep(hand, purpose, coalitions, key), strict=False)
-    said = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
-    show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, said)
+    line = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
+    show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, line)
 
 
 def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
@@ -89,17 +89,19 @@ def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[b
     from comity.node.coalition.memberships import memberships
     from comity.node.home.data_keys import has_only_unbound
 
-    found = [each for each in memberships(hand.home) if each.file.epochs]
-    if not found or (not named and not is_new and has_only_unbound(hand.home, purpose)):
+    joined = [entry for entry in memberships(hand.home) if entry.file.epochs]
+    if not joined or (not named and not is_new and has_only_unbound(hand.home, purpose)):
         return []
-    present = (each for each in found if each.belonging.part == "member")
-    partners = [each for each in present if len(each.file.in_force) > 1]
-    one = chosen([each.belonging for each in (found if named else partners or found)], named)
-    file, ids = next((each.file for each in found if each.belonging == one), None), list[bytes]()
+    present = (entry for entry in joined if entry.belonging.part == "member")
+    partners = [entry for entry in present if len(entry.file.in_force) > 1]
+    meant = chosen([entry.belonging for entry in (joined if named else partners or joined)], named)
+    file, ids = next((entry.file for entry in joined if entry.belonging == meant), None), list[bytes]()
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)
         before = epoch_of(file.epochs[0]).founded_from
-        file = next((each.file for each in found if any(one.id == before for one in each.file.epochs)), None)
+        file = next(
+            (entry.file for entry in joined if any(epoch.id == before for epoch in entry.file.epochs)), None
+        )
     return ids
 
 
@@ -115,7 +117,9 @@ def _keep(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list
             unbound.unlink(missing_ok=True)
     if not unbound.exists() or (home.coalitions() and not home.has_several):
         return []
-    said = (
+    warning = (
         f"{unbound} is bound to no coalition, so it serves each one that has no key of its own for {purpose}"
     )
-    return [f"{said}. `--new --coalition NAME` gives a coalition its own. Delete the file when all have one"]
+    return [
+        f"{warning}. `--new --coalition NAME` gives a coalition its own. Delete the file when all have one"
+    ]

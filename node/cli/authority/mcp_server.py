@@ -55,15 +55,15 @@ class Caller:
             except (ValueError, OverflowError, RecursionError) as exc:
                 raise Refused("arguments_wrong", f"the arguments are not JSON in UTF-8: {exc}") from exc
             known = client.agent_credentials(self.author.signer.public.value.hex())
-            tickets = b"".join(self._ticket(each, run) for each in _chosen(known, arguments.get("purpose")))
+            tickets = b"".join(self._ticket(row, run) for row in _chosen(known, arguments.get("purpose")))
             return client.call_tool(replace(form, tickets=base64.b64encode(tickets).decode()), cancel)
         except ComityError as exc:
             code, message, hint = described(exc)
             kind = TOOLS[tool][1] if tool in TOOLS else ToolAnswer
-            said: dict[str, Any] = msgspec.to_builtins(
+            answer: dict[str, Any] = msgspec.to_builtins(
                 kind(outcome="error", code=code, message=message, hint=hint)
             )
-            return said
+            return answer
 
     def _ticket(self, credential: AgentCredential, run: str) -> bytes:
         holder = replace(
@@ -90,42 +90,42 @@ def _chosen(known: Sequence[AgentCredential], purpose: object) -> list[AgentCred
         raise Refused(
             "credential_missing", "the node knows no credential of an agent for this key", hint=hint
         )
-    counting = [each for each in known if each["state"] in ("in force", "replaced")] or [known[0]]
+    counting = [row for row in known if row["state"] in ("in force", "replaced")] or [known[0]]
     fitting = sorted(
         counting,
         key=lambda credential: bool(
             purpose and credential["purposes"] and purpose not in credential["purposes"]
         ),
     )
-    same = (each for each in reversed(fitting) if each["subject"] == fitting[0]["subject"])
-    return sorted({each["coalition"]: each for each in same}.values(), key=fitting.index)
+    same = (row for row in reversed(fitting) if row["subject"] == fitting[0]["subject"])
+    return sorted({row["coalition"]: row for row in same}.values(), key=fitting.index)
 
 
 def _schema(kind: type) -> dict[str, Any]:
     """The JSON schema of a type. Its own fields stand at the top, as the protocol asks."""
     parts = msgspec.json.schema(kind)["$defs"]
-    own = parts.pop(kind.__name__)
-    return {**own, "$defs": parts} if parts else own
+    top = parts.pop(kind.__name__)
+    return {**top, "$defs": parts} if parts else top
 
 
 def _tools() -> list[types.Tool]:
-    found: list[types.Tool] = []
+    tools: list[types.Tool] = []
     for name, (arguments, answer) in TOOLS.items():
-        taken = _schema(arguments)
+        schema = _schema(arguments)
         hints = types.ToolAnnotations(
             read_only_hint=name not in _WRITING, destructive_hint=False, open_world_hint=False
         )
-        said = " ".join(taken.pop("description").split())
-        found.append(
+        description = " ".join(schema.pop("description").split())
+        tools.append(
             types.Tool(
                 name=name,
-                description=said,
-                input_schema=taken,
+                description=description,
+                input_schema=schema,
                 output_schema=_schema(answer),
                 annotations=hints,
             )
         )
-    return found
+    return tools
 
 
 def _is_zero(name: str, value: object) -> bool:
@@ -150,22 +150,22 @@ def serve(caller: Caller) -> None:
             raise MCPError(
                 types.INVALID_PARAMS, f"there is no tool {params.name!r:.40}: use {', '.join(TOOLS)}"
             )
-        said: dict[str, Any] = {}
+        answer: dict[str, Any] = {}
         cancel = Cancel()
         async with anyio.create_task_group() as group:
             group.start_soon(show_progress)
             try:
-                said = await anyio.to_thread.run_sync(
+                answer = await anyio.to_thread.run_sync(
                     caller.call, params.name, params.arguments or {}, cancel, abandon_on_cancel=True
                 )
             finally:
                 cancel.set()
             group.cancel_scope.cancel()
         # Language models read the text, so it leaves out empty fields.
-        text = json_line({name: value for name, value in said.items() if value or _is_zero(name, value)})
-        failed = said["outcome"] in ("error", "refuse")
+        text = json_line({name: value for name, value in answer.items() if value or _is_zero(name, value)})
+        failed = answer["outcome"] in ("error", "refuse")
         return types.CallToolResult(
-            content=[types.TextContent(text=text)], structured_content=said, is_error=failed
+            content=[types.TextContent(text=text)], structured_content=answer, is_error=failed
         )
 
     async def run() -> None:

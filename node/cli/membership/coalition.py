@@ -118,7 +118,7 @@ def new(
     require_distinct(cards)
     sources = read_policies(policy or ())
     classes = read_taxonomy(taxonomy)
-    members = [each.member for each in cards]
+    members = [founder.member for founder in cards]
     require_members("--publisher", publisher or (), members)
     author = hand.organization(at.organization_key, None)
     file = draft_genesis(
@@ -126,8 +126,8 @@ def new(
     )
     warnings = [
         *card_warnings(cards),
-        *(warning(str(out), "assets_shared", each, "") for each in newly_shared(hand, file)),
-        *name_warnings(policy or (), taxonomy, [each.entry().member() for each in cards]),
+        *(warning(str(out), "assets_shared", sentence, "") for sentence in newly_shared(hand, file)),
+        *name_warnings(policy or (), taxonomy, [founder.entry().member() for founder in cards]),
         *warnings_of(sources, classes, file.draft),
     ]
     file = sign_draft(file, author, read_card(hand.home.card), now())
@@ -217,26 +217,26 @@ def show_file(
     hand = at.hand()
     if file is not None:
         require_kept(hand, file)
-    given = read_coalition(file) if file is not None else hand.coalition()
+    content = read_coalition(file) if file is not None else hand.coalition()
     with naming(file or hand.home.coalition):
-        standing = standing_of(given)
-        newest = given.newest
-        governance = governance_of(given, newest) if newest is not None else None
-        changes = changes_of(given)
-        warnings, doubts = epoch_warnings(given), rule_warnings(given)
+        standing = standing_of(content)
+        newest = content.newest
+        governance = governance_of(content, newest) if newest is not None else None
+        changes = changes_of(content)
+        warnings, doubts = epoch_warnings(content), rule_warnings(content)
     value = standing | {"governance": governance, "changes": changes, "warnings": warnings + doubts}
 
     def say(console: Console) -> None:
         say_standing(console, value)
-        say_slow_draft(console, given.draft)
+        say_slow_draft(console, content.draft)
         if governance is not None:
             console.print("")
             say_governance(console, governance, full=full)
             say_warnings(console, warnings)
             say_warnings(console, doubts, RULE_WARNINGS_MAX)
-        if given.draft is not None and given.epochs:
+        if content.draft is not None and content.epochs:
             console.print("")
-            say_changes(console, changes, len(given.epochs) - 1)
+            say_changes(console, changes, len(content.epochs) - 1)
 
     show(value, at.as_json, say)
 
@@ -281,11 +281,11 @@ def join(
     """
     from comity.node.coalition.invitation_code import looks_like_code
 
-    given = " ".join((str(file), *(rest or ())))
-    if looks_like_code(given) and not os.path.exists(given):  # noqa: PTH110  a code can be too long for a name
+    code = " ".join((str(file), *(rest or ())))
+    if looks_like_code(code) and not os.path.exists(code):  # noqa: PTH110  a code can be too long for a name
         from comity.node.cli.membership.invited import join_by_code
 
-        join_by_code(at, given, expect_key, fingerprint, automation)
+        join_by_code(at, code, expect_key, fingerprint, automation)
     elif rest or expect_key or automation:
         raise ConfigError(
             "this is not the code of an invitation. Name one file, without --expect-key and --automation"
@@ -338,7 +338,7 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
                 f"Then, in another terminal: comity node status --home {hand.home.word} --until all"
             )
         if joined.is_further:
-            _say_further(console, hand, joined.file)
+            _say_further_coalition(console, hand, joined.file)
         if left is not None:
             console.print(f"Only epoch {value['epoch']} was joined: {left}.")
             console.print(left.todo)
@@ -346,17 +346,17 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
     show(value, at.as_json, say)
 
 
-def _say_further(out: Console, hand: Hand, file: CoalitionFile) -> None:
+def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> None:
     """Say what is left to do in a home that has joined one more coalition."""
     from comity.node.client.coalition_choice import label
     from comity.node.coalition.memberships import memberships
     from comity.node.coalition.view import taxonomy_of
 
-    found = {each.home: each.belonging for each in memberships(hand.home)}
-    name = word(label(found[hand.home], list(found.values())))
+    joined = {entry.home: entry.belonging for entry in memberships(hand.home)}
+    name = word(label(joined[hand.home], list(joined.values())))
     taxonomy = taxonomy_of(file, file.epochs[-1])
-    classes = " or ".join(each.name for each in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
-    out.print(f"This node has {len(found)} coalitions now. Commands take this one with --coalition {name}.")
+    classes = " or ".join(entry.name for entry in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
+    out.print(f"This node has {len(joined)} coalitions now. Commands take this one with --coalition {name}.")
     out.print(
         f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:"
     )
@@ -449,10 +449,10 @@ def roots(
 
     require_free(out, force=force)
     hand = at.hand()
-    given = read_coalition(file) if file is not None else hand.coalition()
+    content = read_coalition(file) if file is not None else hand.coalition()
     with naming(file or hand.home.coalition):
-        verified(given)
-        pinned = given.roots(epoch)
+        verified(content)
+        pinned = content.roots(epoch)
     text = format_roots(pinned)
     value = {
         "name": pinned.name,
@@ -486,15 +486,15 @@ def list_coalitions(at: CommonOptions) -> None:
     hand.require_made()
     rows: list[dict[str, Any]] = [
         {
-            "name": each.belonging.name,
-            "coalition": each.belonging.coalition,
-            "part": each.belonging.part,
-            "epoch": len(each.file.epochs) - 1,
-            "members": list(each.file.in_force),
-            "file": str(each.home.coalition),
-            "roots": str(each.home.roots),
+            "name": entry.belonging.name,
+            "coalition": entry.belonging.coalition,
+            "part": entry.belonging.part,
+            "epoch": len(entry.file.epochs) - 1,
+            "members": list(entry.file.in_force),
+            "file": str(entry.home.coalition),
+            "roots": str(entry.home.roots),
         }
-        for each in sorted(memberships(hand.home), key=lambda membership: membership.belonging.name)
+        for entry in sorted(memberships(hand.home), key=lambda membership: membership.belonging.name)
     ]
     listed = {row["coalition"] for row in rows}
     rows += [

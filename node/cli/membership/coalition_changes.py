@@ -59,8 +59,8 @@ def _draft(
     held = hand.coalition()
     author = hand.organization(at.organization_key, held.coalition)
     file = draft(held, author, now())
-    changes, said = changes_of(file), consequences(hand, file)
-    for sentence in () if at.as_json else said:
+    changes, effects = changes_of(file), consequences(hand, file)
+    for sentence in () if at.as_json else effects:
         Console().print(sentence)
     warnings = epoch_warnings(file) if signs else []
     drafted = file
@@ -70,7 +70,7 @@ def _draft(
     value = standing_of(file) | {
         "file": str(out),
         "changes": changes,
-        "consequences": said,
+        "consequences": effects,
         "warnings": warnings,
     }
     write_coalition(out, file, replace=force)
@@ -219,10 +219,10 @@ def rekey(
 
     require_free(out, force=force)
     hand = at.hand()
-    places = [hand.place(each) for each in add or ()]
+    places = [hand.place(name) for name in add or ()]
     added, signer = read_keys(places, hand.passphrase)
-    dropped, _ = read_keys([hand.place(each) for each in drop or ()], hand.passphrase)
-    devices = [each for each in places if isinstance(each, Device)]
+    dropped, _ = read_keys([hand.place(name) for name in drop or ()], hand.passphrase)
+    devices = [place for place in places if isinstance(place, Device)]
     for device in devices:
         device.check()
 
@@ -272,7 +272,7 @@ def dismiss(
     In a coalition with ballots, the others can decide this alone: the member's silence counts as a no. Without ballots
     the member has to sign, too. If it does not, found a successor coalition: `comity coalition succeed`.
     """
-    _leave(at, member, out, force=force)
+    _draft_without(at, member, out, force=force)
 
 
 @command(
@@ -302,7 +302,7 @@ def leave(
     if at_once:
         _leave_at_once(at)
         return
-    _leave(at, at.hand().config().member, out, force=force)
+    _draft_without(at, at.hand().config().member, out, force=force)
 
 
 def _leave_at_once(at: CommonOptions) -> None:
@@ -316,7 +316,7 @@ def _leave_at_once(at: CommonOptions) -> None:
 
     hand = at.hand()
     file = hand.coalition()
-    if not any(each.home != hand.home and each.belonging.part == "member" for each in memberships(hand.home)):
+    if not any(held.home != hand.home and held.belonging.part == "member" for held in memberships(hand.home)):
         raise ConfigError(
             f"{file.name} is the only coalition of this node: to take no part in it, stop the node"
         )
@@ -331,7 +331,7 @@ def _leave_at_once(at: CommonOptions) -> None:
     )
 
 
-def _leave(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
+def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.next_epoch_drafts import draft_successor
 

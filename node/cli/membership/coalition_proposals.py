@@ -68,26 +68,26 @@ def propose(
     from comity.node.coalition.verifying import require_author, verified
     from comity.node.signing.hand import now
 
-    given = read_coalition(file)
-    hand = at.hand().within(given.coalition)
+    content = read_coalition(file)
+    hand = at.hand().within(content.coalition)
     with naming(file):
-        verified(given)
-        require_author(given)
-        if given.draft is None:
-            raise ConfigError(_without_draft(hand, given, file))
-    require_open(hand, given, "propose")
-    author = given.draft.header.member
+        verified(content)
+        require_author(content)
+        if content.draft is None:
+            raise ConfigError(_advice_without_draft(hand, content, file))
+    require_open(hand, content, "propose")
+    author = content.draft.header.member
     is_own = author == hand.config().member
     if not is_own and (days or reason):
         warn([f"{author} wrote this draft, so --days and --reason have no effect here"], strict=False)
-    before = _proposed_until(hand, given.draft.id)
+    before = _proposed_until(hand, content.draft.id)
     # The node refuses a time after the longest one, and its clock may be behind.
     lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
     until = now() + lasts if is_own and (days or not before) else 0
-    value: Any = hand_in(hand, given, until=until, reason=reason if is_own else "")
+    value: Any = hand_in(hand, content, until=until, reason=reason if is_own else "")
 
     def say(out: Console) -> None:
-        _say(out, hand, value)
+        _say_proposal(out, hand, value)
         if before and value["until"] > before:
             out.print(f"It was proposed before, and was open until {when(before)}.")
         elif before:
@@ -98,15 +98,15 @@ def propose(
     show(value, at.as_json, say)
 
 
-def _without_draft(hand: Hand, given: CoalitionFile, file: Path) -> str:
+def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str:
     """Say what to do with a file in which nothing is left to sign."""
-    newest = len(given.epochs) - 1
+    newest = len(content.epochs) - 1
     held = hand.coalition() if hand.home.coalition.exists() else None
-    if given.epochs and (held is None or newest >= len(held.epochs)):
-        said = (
+    if content.epochs and (held is None or newest >= len(held.epochs)):
+        advice = (
             f"nobody has to sign epoch {newest} any more, so there is nothing to propose. Bring it into force"
         )
-        return f"{said}: comity coalition join {word(file)} --home {hand.home.word}"
+        return f"{advice}: comity coalition join {word(file)} --home {hand.home.word}"
     return "the file has no draft. Make one, for example with `comity policy publish` or `comity coalition admit`"
 
 
@@ -137,9 +137,9 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     number, again = file.draft.header.number, "To propose the change again, draft it again"
     if number < len(held.epochs):
         is_it = held.epochs[number].id == file.draft.id
-        said = "this draft is" if is_it else "another draft is"
+        which = "this draft is" if is_it else "another draft is"
         raise ConfigError(
-            f"there is nothing to {deed}: {said} epoch {number}, and epoch {len(held.epochs) - 1} is in force"
+            f"there is nothing to {deed}: {which} epoch {number}, and epoch {len(held.epochs) - 1} is in force"
             + ("" if is_it else f". {again}")
         )
     known: list[EpochProposal] = []
@@ -166,7 +166,7 @@ def require_kept(hand: Hand, file: Path) -> None:
     """
     from comity.node.home.home import Home
 
-    folders = {each.proposals.resolve() for each in (Home(hand.home.path), *hand.home.coalitions())}
+    folders = {home.proposals.resolve() for home in (Home(hand.home.path), *hand.home.coalitions())}
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
             f"{file}: this proposal is not open any more: it was chosen or withdrawn, another one was chosen, or it has"
@@ -206,20 +206,20 @@ def proposals(at: CommonOptions) -> None:
     `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
     """
     hand = at.hand()
-    found = hand.reader().proposals()
+    entries = hand.reader().proposals()
 
     def say(out: Console) -> None:
-        if not found:
+        if not entries:
             out.print("No proposals are open.")
             out.print(
                 "Proposals that were not chosen end with each new configuration version. Draft them again if you need"
                 " them."
             )
-        say_proposals(out, hand, found)
-        if sum(each["state"] in ("signing", "ballot") for each in found) > 1:
+        say_proposals(out, hand, entries)
+        if sum(entry["state"] in ("signing", "ballot") for entry in entries) > 1:
             out.print("Only one of them comes into force, and the others end.")
 
-    show([*found], at.as_json, say)
+    show([*entries], at.as_json, say)
 
 
 @command(
@@ -236,23 +236,23 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
     from comity.node.client.governance_forms import DeclineForm
 
     hand = at.hand()
-    draft = _whole(proposal, [each["draft"] for each in hand.reader().proposals()])
+    draft = _whole_draft_id(proposal, [entry["draft"] for entry in hand.reader().proposals()])
     value: Any = hand.operator().withdraw_proposal(DeclineForm(draft, reason))
-    show(value, at.as_json, lambda out: _say(out, hand, value))
+    show(value, at.as_json, lambda out: _say_proposal(out, hand, value))
 
 
-def _whole(text: str, drafts: Sequence[str]) -> str:
+def _whole_draft_id(text: str, drafts: Sequence[str]) -> str:
     """The id of the one proposal that begins with these digits. The file of a proposal has them as its name."""
     from comity.node.signing.hand import PREFIX_MIN
 
     text = Path(text).stem if text.endswith(".toml") else text
-    found = [draft for draft in drafts if len(text) >= PREFIX_MIN and draft.startswith(text.lower())]
-    if len(found) != 1:
+    matches = [draft for draft in drafts if len(text) >= PREFIX_MIN and draft.startswith(text.lower())]
+    if len(matches) != 1:
         open_ones = ", ".join(draft[:16] for draft in drafts) or "none"
         raise ConfigError(
-            f"{text}: {len(found) or 'no'} proposals have an id that begins so; open are: {open_ones}"
+            f"{text}: {len(matches) or 'no'} proposals have an id that begins so; open are: {open_ones}"
         )
-    return found[0]
+    return matches[0]
 
 
 _STATES: Final = {
@@ -265,10 +265,10 @@ _STATES: Final = {
 
 def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) -> None:
     for proposal in proposals:
-        _say(out, hand, proposal)
+        _say_proposal(out, hand, proposal)
 
 
-def _say(out: Console, hand: Hand, proposal: Any) -> None:
+def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
     """Print one proposal, with the next command."""
     from comity.node.maintenance.kept_proposals import proposal_file
 
@@ -290,7 +290,7 @@ def _say(out: Console, hand: Hand, proposal: Any) -> None:
     table(out, ("MEMBER", "ANSWER"), rows, "Nobody has signed.")
     if proposal["state"] == "signing":
         out.print(f"It needs the signatures of {counted(proposal['needed'], 'member')}.")
-        newcomers = {each["member"] for each in proposal["changes"] if each["what"] == "joins"}
+        newcomers = {entry["member"] for entry in proposal["changes"] if entry["what"] == "joins"}
         if beside := newcomers.intersection(proposal["signed"]):
             out.print(f"Signatures of newcomers do not count towards these: {', '.join(sorted(beside))}.")
         if unsigned := newcomers.difference(proposal["signed"]):

@@ -57,7 +57,7 @@ def sign_named(
 ) -> None:
     """Sign a coalition file, or an open proposal that is named by its id or by the organization that it admits."""
     is_name = not named.exists() and named.suffix != ".toml" and len(named.parts) == 1
-    file, newcomer = _proposal(at, named.name.lower()) if is_name else (named, "")
+    file, newcomer = _find_proposal(at, named.name.lower()) if is_name else (named, "")
     if expect_key and not newcomer:
         raise ConfigError("--expect-key needs the domain of a newcomer in place of FILE")
     if not newcomer or (yes and not expect_key):
@@ -77,44 +77,44 @@ def sign_named(
 
 def _keys_of(file: CoalitionFile, member: str) -> list[PublicKey]:
     members = epoch_of(file.newest).members if file.newest is not None else ()
-    return [key for each in members if each.id == member for key in each.keys]
+    return [key for entry in members if entry.id == member for key in entry.keys]
 
 
-def _proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
+def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     """The file of an open proposal in any coalition of the node, and the newcomer if `name` is its domain.
 
     Raises:
         ConfigError: there is none, or several; or the newcomer's name would stand for further changes.
     """
     hand = at.hand()
-    found: list[tuple[Path, EpochProposal]] = []
+    matches: list[tuple[Path, EpochProposal]] = []
     for home, belonging in (belongings(hand.home) if hand.home.config.exists() else {}).items():
         if at.coalition and home != hand.home:
             continue
         # A coalition that is out, or a node that is stopped, has no proposal to sign.
         with suppress(NodeError):
-            found += [
-                (proposal_file(home, bytes.fromhex(said["draft"])), said)
-                for said in replace(hand, home=home, asks=belonging.coalition).reader().proposals()
-                if (is_prefix(name[:63]) and said["draft"].startswith(name))
-                or (said["state"] in ("signing", "ballot") and name in _newcomers(said))
+            matches += [
+                (proposal_file(home, bytes.fromhex(entry["draft"])), entry)
+                for entry in replace(hand, home=home, asks=belonging.coalition).reader().proposals()
+                if (is_prefix(name[:63]) and entry["draft"].startswith(name))
+                or (entry["state"] in ("signing", "ballot") and name in _newcomers(entry))
             ]
-    if not found:
+    if not matches:
         raise ConfigError(
             f"{name} is not a file, and no open proposal has this id or admits this organization. The node has to"
             " run, and a new proposal takes a few seconds to arrive. Open ones: comity coalition proposals"
         )
-    if len(found) > 1:
-        files = ", ".join(word(file) for file, _ in found)
-        raise ConfigError(f"{name} fits {len(found)} proposals. Name the file of one: {files}")
-    ((file, said),) = found
+    if len(matches) > 1:
+        files = ", ".join(word(file) for file, _ in matches)
+        raise ConfigError(f"{name} fits {len(matches)} proposals. Name the file of one: {files}")
+    ((file, proposal),) = matches
     ends = time.monotonic() + FILE_WAIT_S
     while not file.exists() and time.monotonic() < ends:
         time.sleep(LOOK_EVERY_S)
-    if name not in _newcomers(said):
+    if name not in _newcomers(proposal):
         return file, ""
     # A raised quorum ends by itself when the number of members changes.
-    if others := [c["message"] for c in said["changes"] if c["member"] != name and c["what"] != "quorum"]:
+    if others := [c["message"] for c in proposal["changes"] if c["member"] != name and c["what"] != "quorum"]:
         raise ConfigError(
             f"the proposal that admits {name} changes more: {'; '.join(others)}. To see and sign all of it:"
             f" comity coalition sign {word(file)}"
@@ -131,48 +131,48 @@ def sign_file(
 ) -> None:
     hand = at.hand()
     require_kept(hand, file)
-    given = read_coalition(file)
-    hand = hand.within(given.coalition)
+    before = read_coalition(file)
+    hand = hand.within(before.coalition)
     running().home = hand.home
     with naming(file):
-        verified(given)
-        require_author(given)
-        require_new_name(hand.home, given)
-        require_open(hand, given, "sign")
-        changes = changes_of(given)
-        _require_visible(given)
-    effects = consequences(hand, given)
+        verified(before)
+        require_author(before)
+        require_new_name(hand.home, before)
+        require_open(hand, before, "sign")
+        changes = changes_of(before)
+        _require_visible(before)
+    effects = consequences(hand, before)
     if not at.as_json:
-        _say_draft(Console(), given, changes, hand, effects)
-    if given.draft is not None and not yes and at.can_ask:
+        _say_draft(Console(), before, changes, hand, effects)
+    if before.draft is not None and not yes and at.can_ask:
         require_yes(question)
-    author = hand.organization(at.organization_key, given.coalition)
+    author = hand.organization(at.organization_key, before.coalition)
     with naming(file):
-        signed = sign_draft(given, author, read_card(hand.home.card), now(), days=days)
-        keep_to_successor(hand.home, author.member, given.draft, file=out or file)
+        signed = sign_draft(before, author, read_card(hand.home.card), now(), days=days)
+        keep_to_successor(hand.home, author.member, before.draft, file=out or file)
         # A file that would not verify is never written: the members would be left without one.
         value = standing_of(signed) | {
             "file": str(out or file),
             "changes": changes,
             "consequences": effects,
-            "changed": signed != given,
-            "warnings": epoch_warnings(given) + rule_warnings(given),
+            "changed": signed != before,
+            "warnings": epoch_warnings(before) + rule_warnings(before),
         }
     write_coalition(out or file, signed)
-    is_proposed = given.draft is not None and proposal_file(hand.home, given.draft.id).exists()
+    is_proposed = before.draft is not None and proposal_file(hand.home, before.draft.id).exists()
     value["node_told"] = (value["ballot"] or is_proposed) and _hand_in(hand, signed)
 
-    show(value, at.as_json, lambda console: _say_signed(console, value, given, hand))
+    show(value, at.as_json, lambda console: _say_signed(console, value, before, hand))
 
 
-def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) -> None:
+def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand) -> None:
     """Print the state of a signed file, and what the signature changed in the given file."""
     say_standing(console, value)
     if value["node_told"]:
         console.print("The running node has the signature, and passes it on.")
-    if given.draft is not None:
+    if before.draft is not None:
         if not value["changed"]:
-            signed = f"{hand.config().member} has signed epoch {given.draft.header.number} already"
+            signed = f"{hand.config().member} has signed epoch {before.draft.header.number} already"
             console.print(f"Nothing changed: {signed}.")
     elif value["changed"]:
         console.print("The file has a new certificate for this node, which uses it from its next start.")
@@ -240,12 +240,12 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
     hand = at.hand()
     if at.coalition or not hand.home.has_several:
         hand.coalition()
-    found = belongings(hand.home)
-    meant = [found[hand.home]] if at.coalition else present(list(found.values()))
+    by_home = belongings(hand.home)
+    meant = [by_home[hand.home]] if at.coalition else present(list(by_home.values()))
     author = hand.organization(at.organization_key, None)
     rows: list[dict[str, Any]] = []
     signed: list[tuple[Hand, CoalitionFile, dict[str, Any]]] = []
-    for home, belonging in found.items():
+    for home, belonging in by_home.items():
         if belonging in meant:
             rows.append(
                 {
@@ -257,19 +257,19 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
                 }
             )
             there = replace(hand, home=home, asks=belonging.coalition)
-            with _noted(rows[-1]):
+            with _noting_problem(rows[-1]):
                 signed.append((there, _certified(there, author, days), rows[-1]))
     # Nothing is written before the last signature: the key may be in a device that fails.
     for there, file, row in signed:
-        with _noted(row):
-            row.update(_renew(there, file))
+        with _noting_problem(row):
+            row.update(_install_certificate(there, file))
 
     def say(out: Console) -> None:
         for row in rows:
             done = "has a new certificate" if row["renewed"] else "keeps its certificate"
-            said = f"nothing was renewed: {row['problem']}" if row["problem"] else ""
+            failure = f"nothing was renewed: {row['problem']}" if row["problem"] else ""
             out.print(
-                f"{row['name']}: {said or f'the node {done}, which is valid until ' + when(row['until'])}."
+                f"{row['name']}: {failure or f'the node {done}, which is valid until ' + when(row['until'])}."
             )
         if any(row["renewed"] for row in rows):
             out.print("Restart the node. Until then it uses the old certificates.")
@@ -280,7 +280,7 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
 
 
 @contextmanager
-def _noted(row: dict[str, Any]) -> Generator[None]:
+def _noting_problem(row: dict[str, Any]) -> Generator[None]:
     """Note an error as the problem of one coalition. A failure of the device ends the command."""
     try:
         yield
@@ -298,7 +298,7 @@ def _certified(hand: Hand, author: Author, days: int) -> CoalitionFile:
     return sign_draft(held, author, read_card(hand.home.card), now(), days=days)
 
 
-def _renew(hand: Hand, signed: CoalitionFile) -> dict[str, Any]:
+def _install_certificate(hand: Hand, signed: CoalitionFile) -> dict[str, Any]:
     held, card = hand.coalition(), read_card(hand.home.card)
     if signed.records != held.records:
         verified(signed)
@@ -325,5 +325,5 @@ def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
         require_yes(f"Go on only if {claim}. Withdraw the signature?")
     take_back(hand.home, draft, files)
     deleted = f", and deleted {', '.join(map(str, files))}" if files else ""
-    said = f"Withdrew the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
-    show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, said)
+    line = f"Withdrew the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
+    show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, line)

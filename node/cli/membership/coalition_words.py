@@ -231,13 +231,13 @@ def _recognition(entry: Any) -> str:
 
 
 def _columns(asset: Any) -> str:
-    said = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
+    parts = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
     by_class: dict[str, list[str]] = {}
     for column in asset.get("column_classes", ()):
         by_class.setdefault(column["class"], []).append(named(column["name"]))
-    said += [f"{given}, if present: {', '.join(names)}" for given, names in by_class.items()]
-    said += [f"unchanged names in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
-    return "; ".join(filter(None, said)) or "-"
+    parts += [f"{data_class}, if present: {', '.join(names)}" for data_class, names in by_class.items()]
+    parts += [f"unchanged names in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
+    return "; ".join(filter(None, parts)) or "-"
 
 
 def _recipients(release: Any) -> str:
@@ -279,7 +279,7 @@ def _without_common_names(change: Any) -> Sequence[Any]:
     old, new = (value.get("column_classes", ()) for value in values)
     common = [column for column in old if column in new]
     return [
-        value | {"column_classes": [each for each in names if each not in common], "unchanged": len(common)}
+        value | {"column_classes": [name for name in names if name not in common], "unchanged": len(common)}
         for value, names in zip(values, (old, new), strict=True)
     ]
 

@@ -34,30 +34,30 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     if file.draft is None or not file.epochs:
         return newly_shared(hand, file)
     before, after = epoch_of(file.epochs[-1]), epoch_of(file.draft)
-    said = [f"After epoch {file.draft.header.number}, {tolerance(len(after.members), after.quorum)}."]
+    lines = [f"After epoch {file.draft.header.number}, {tolerance(len(after.members), after.quorum)}."]
     if before.ballot_keys and not after.ballot_keys:
-        said.append("It has too few members for ballots: from then on, all members sign every change.")
+        lines.append("It has too few members for ballots: from then on, all members sign every change.")
     if after.ballot_keys and not before.ballot_keys:
         members = ", ".join(member.id for member in after.members)
-        said.append(
+        lines.append(
             f"Install this version of Comity on all nodes first ({members}): an older node stays at epoch "
             f"{file.epochs[-1].header.number}, and its votes do not count any more."
         )
     elif after.engines != before.engines:
-        said.append(
+        lines.append(
             "Install this version of Comity on all nodes first: an older node cannot vote under the new rules."
         )
-    elif renewals := _renewals(hand, file, before, after):
-        said += ["No node has to be upgraded.", *renewals]
+    elif renewals := _dropped_key_effects(hand, file, before, after):
+        lines += ["No node has to be upgraded.", *renewals]
     else:
-        said.append("No node has to be upgraded or restarted.")
-    said += _changes(before, after)
+        lines.append("No node has to be upgraded or restarted.")
+    lines += _changes(before, after)
     if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
-        said.append(
+        lines.append(
             "The newcomers read these rules and all records, and vote on every step that the rules cover. To keep "
             "assets internal, found a further coalition with them instead: comity coalition new"
         )
-    return said + newly_shared(hand, file) + departures(hand, file)
+    return lines + newly_shared(hand, file) + departures(hand, file)
 
 
 def _changes(before: Epoch, after: Epoch) -> list[str]:
@@ -81,36 +81,36 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
         asked = [hand.within(e).reader().listed("intents", Selection(limit=LIMIT_MAX)).rows for e in own]
     except (NodeError, ConfigError):
         return []
-    assets = sorted({each["asset"] for rows in asked for row in rows for each in row["assets"]})
+    assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
     new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
-    said = "Partners will vote on the steps of these internal assets, and read their names, columns and sizes"
-    return [f"{said}: {first_of(new)}."] if new else []
+    note = "Partners will vote on the steps of these internal assets, and read their names, columns and sizes"
+    return [f"{note}: {first_of(new)}."] if new else []
 
 
-def _renewals(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
+def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
     """The effects on votes, if the draft drops the key that certified a node."""
     had = {member.id: set(member.keys) for member in before.members}
     certified = {(record.header.member, record.header.key) for record in file.of_kind("node_certificate")}
-    said: list[str] = []
+    lines: list[str] = []
     for member in after.members:
         if not had.get(member.id, set()) - set(member.keys):
             continue
         if member.id != hand.config().member:
-            said.append(
+            lines.append(
                 f"{member.id} drops a key. If that key signed the certificate of its node, the votes of the node do "
                 "not count from then on, until it has run comity key renew and restarted the node."
             )
         elif not any((member.id, key_id(key)) in certified for key in member.keys):
-            said.append(
+            lines.append(
                 "The votes of your node do not count from then on, until you have run comity key renew and restarted "
                 "it. Until then, the coalition decides as if your node were down."
             )
             if had[member.id].intersection(member.keys):
-                said.append(
+                lines.append(
                     "To lose no vote, do both before you propose the draft, with a key that stays: comity key renew "
                     "--organization-key FILE"
                 )
-    return said
+    return lines
 
 
 def departures(hand: Hand, file: CoalitionFile) -> list[str]:
@@ -136,7 +136,7 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
             f"The node does not answer, so the affected assets and credentials were not counted: {exc.message}.",
         ]
     ends = "ends" if known["credentials"] == 1 else "end"
-    said = [
+    lines = [
         f"{member} writes {counted(known['assets'], 'asset')} that this node knows. {_STAY}",
         f"Its {counted(known['credentials'], 'credential')} in force {ends}, and nobody votes on its intents.",
     ]
@@ -144,21 +144,21 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
         more = known["shared"] - len(known["shared_first"])
         first = ", ".join((*known["shared_first"], *((f"{more} more",) if more else ())))
         if member == hand.config().member:
-            said.append(
+            lines.append(
                 f"You have a consent right over {counted(known['shared'], 'asset')} of other members: {first}. Nobody"
                 " may read their present versions after you have left, whatever you consented to before. Waive your"
                 " consent right first, with comity waive."
             )
-            return said
-        said.append(
+            return lines
+        lines.append(
             f"It has a consent right over {counted(known['shared'], 'asset')} of yours: {first}. Nobody may read their"
             " present versions after it has left, whatever it consented to before. Ask it to waive its consent right"
             " first, with comity waive; or materialize them again without its data."
         )
     if known["intents"]:
-        said.append(
+        lines.append(
             f"{member} has a consent right over inputs of {counted(known['intents'], 'open intent')} of yours. Such an"
             " intent cannot be decided while it is not a member. Your node withdraws it when an input has a newer"
             " version."
         )
-    return said
+    return lines

@@ -39,19 +39,19 @@ def tell(at: SigningOptions, *lines: str) -> None:
         Console().print(*lines)
 
 
-def expected_digits(at: SigningOptions, given: str) -> str:
+def expected_digits(at: SigningOptions, typed: str) -> str:
     """The digits of `--expect-key`; empty if the person at the terminal compares the keys.
 
     Raises:
         ConfigError: they are too few, or nobody can compare.
     """
-    digits = "".join(given.split()).lower()
-    if not given and not at.can_ask:
+    digits = "".join(typed.split()).lower()
+    if not typed and not at.can_ask:
         raise ConfigError(
             "nothing was signed, because nobody can be asked to compare the keys. Run the command on a terminal,"
             " without --json; or give the other organization's key with --expect-key"
         )
-    if given and not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS_MIN},}}", digits):
+    if typed and not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS_MIN},}}", digits):
         raise ConfigError(
             f"--expect-key: give at least the first {FINGERPRINT_DIGITS_MIN} hex digits of the key"
         )
@@ -72,19 +72,17 @@ def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, 
     tell(
         at, "Organization keys, yours first:", *(key_line(c.member, c.organization_key) for c in (own, other))
     )
-    found = other.organization_key.value.hex()
-    if expected and not found.startswith(expected):
-        said = (
-            f"{other.member} has the key {found}, not the expected one. No configuration version was signed"
-        )
-        raise Refused("invitation_declined", said, hint="somebody may have copied or swapped the code")
+    key = other.organization_key.value.hex()
+    if expected and not key.startswith(expected):
+        text = f"{other.member} has the key {key}, not the expected one. No configuration version was signed"
+        raise Refused("invitation_declined", text, hint="somebody may have copied or swapped the code")
     if not expected:
         tell(at, f"Have {other.member} read its key to you over another channel, such as a phone call.")
         if not typer.confirm(f"Have you compared the keys, and {question}?"):
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
 
 
-def expected_fingerprint(at: SigningOptions, given: str | None, expect_key: str) -> bytes | None:
+def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
     """The value of `--fingerprint`; None if the person at the terminal compares the founders' fingerprint.
 
     Raises:
@@ -95,14 +93,14 @@ def expected_fingerprint(at: SigningOptions, given: str | None, expect_key: str)
         raise ConfigError(
             f"--expect-key checks one key, but named founders check all keys. Give --fingerprint instead: {source}"
         )
-    if given is None:
+    if typed is None:
         if at.can_ask:
             return None
         raise ConfigError(
             "nothing was signed, because nobody can be asked to compare the fingerprint. Run the command on a"
             f" terminal, without --json; or give --fingerprint: {source}"
         )
-    digits = "".join(given.split()).lower()
+    digits = "".join(typed.split()).lower()
     if not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS}}}", digits):
         raise ConfigError(f"--fingerprint: give all {FINGERPRINT_DIGITS} hex digits. {source}")
     return bytes.fromhex(digits)
@@ -151,7 +149,7 @@ def own_card(hand: Hand, key: PublicKey, others: Sequence[str]) -> Card:
             f"the key that signs is not the one in {hand.home.card}: name that key with --organization-key"
         )
     is_near = all(map(is_local, others))
-    return replace(card, addresses=tuple(each for each in card.addresses if is_near or not is_local(each)))
+    return replace(card, addresses=tuple(place for place in card.addresses if is_near or not is_local(place)))
 
 
 def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence[str]:
@@ -222,8 +220,8 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
 
 
 def _issue(at: SigningOptions, hand: Hand, authority_class: str) -> str:
-    wish = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
-    record, body = issued(hand, wish, organization_key=at.organization_key)
+    options = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
+    record, body = issued(hand, options, organization_key=at.organization_key)
     try:
         hand.await_start()
         hand.deliver(record, None)

@@ -80,8 +80,8 @@ def join_by_code(
         folder.write(signed)
     for membership in memberships(hand.home):
         if any(epoch.id == signed.draft for epoch in membership.file.epochs):
-            said = f"the code is used: this node has joined {membership.file.name} with it"
-            raise Refused("invitation_used", said, hint="comity coalition list")
+            message = f"the code is used: this node has joined {membership.file.name} with it"
+            raise Refused("invitation_used", message, hint="comity coalition list")
     steps.tell(at, "You have signed. If you interrupt this command, repeat it later with the same code.")
     file = parse_coalition(visit.until("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
@@ -151,7 +151,7 @@ def _sign(
     except Refused:
         visit.end(Request(request.newcomer, ended="declined"))
         raise
-    return Signed(draft.id, _signed(request, file, author, own))
+    return Signed(draft.id, _signed_request(request, file, author, own))
 
 
 def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> bytes:
@@ -164,13 +164,13 @@ def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> byt
     return steps.show_founders(at, founders.members)
 
 
-def _signed(request: Request, file: CoalitionFile, author: Author, own: Card) -> Request:
+def _signed_request(request: Request, file: CoalitionFile, author: Author, own: Card) -> Request:
     # Only members of the epoch before are bound to one draft. So the newcomer notes none, and can be invited again.
     file = sign_draft(file, author, own, now())
     newest, certificate = file.newest, certificate_for(file.records, own.node, own.node_key)
     if newest is None or certificate is None:
         raise ConfigError("the draft was not signed")
-    signature = next(each.value for each in newest.signatures if each.key == author.signer.key_id)
+    signature = next(entry.value for entry in newest.signatures if entry.key == author.signer.key_id)
     return Request(request.newcomer, signature, certificate.encoded())
 
 
@@ -307,10 +307,10 @@ class _Visit:
                 hint = "if you have not used it, tell the inviter: somebody else has the code"
                 raise Refused("invitation_used", "the code is used already, and works only once", hint=hint)
             case "withdrawn":
-                said = (
+                message = (
                     "the inviter has withdrawn the invitation, or its proposal has ended. You have not joined"
                 )
-                raise Refused("invitation_withdrawn", said, hint=_NEW)
+                raise Refused("invitation_withdrawn", message, hint=_NEW)
             case "expired":
                 raise _expired(self.code)
             case _:
@@ -320,9 +320,9 @@ class _Visit:
 
 
 def _not_reached(exc: VisitError) -> Refused:
-    said = {
+    reason = {
         Fault.OTHER_KEY: "another node than the inviter's answers at the address in the code",
         Fault.TURNED_AWAY: "the code is not known there: the invitation has ended, or the inviter's node is offline",
     }.get(exc.fault, "the inviter's node cannot be reached")
     hint = "repeat the command when the inviter's node runs, or ask for a new code"
-    return Refused("invitation_unreachable", f"{said} ({exc})", hint=hint)
+    return Refused("invitation_unreachable", f"{reason} ({exc})", hint=hint)

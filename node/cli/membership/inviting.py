@@ -91,13 +91,13 @@ class Founding:
             raise ConfigError("--name: this is not a short text")
         if not has_form(purpose, Word):
             raise ConfigError("--purpose: write lower-case letters, digits and underscores")
-        patterns = dict.fromkeys(whole_pattern(each, member="*") for each in assets)
+        patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
         files = shared_files(patterns, purpose)
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables
-        with TemporaryDirectory() as made:
-            folder = Path(made)
+        with TemporaryDirectory() as temporary:
+            folder = Path(temporary)
             write_missing(folder, files)
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
@@ -106,8 +106,8 @@ class Founding:
             raise ConfigError(f"nobody could approve an answer, because {doubt.message}; {doubt.hint}")
         drafts.digests_of(sources)
         drafts.require_readable(sources, [engine_id()])
-        found = warnings_of(sources, classes, None) if policies else []
-        warn([f"{each['file']}:{each['line']}: {each['message']}" for each in found], strict=False)
+        warnings = warnings_of(sources, classes, None) if policies else []
+        warn([f"{note['file']}:{note['line']}: {note['message']}" for note in warnings], strict=False)
         if taxonomy is not None:
             del files[TAXONOMY_FILE]
         return cls(name, classes, sources, {} if policies else files)
@@ -178,7 +178,7 @@ def run_invitation(
     """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
     hand, expected = at.hand(), steps.expected_digits(at, expect_key)
     if founding is None:
-        hand = _admitting(at, hand)
+        hand = _admitting_coalition(at, hand)
     else:
         _require_foundable(hand, founding, automation)
     held = hand.coalition() if founding is None else None
@@ -187,7 +187,7 @@ def run_invitation(
     until = now() + 60 * minutes
     with _open_code(hand, own, held, until) as opened:
         _say_code(at, opened.code, own, opened.via)
-        _, request = _awaited(at, {"the newcomer": opened.folder}, until, to_sign=False)
+        _, request = _await_request(at, {"the newcomer": opened.folder}, until, to_sign=False)
         card = request.newcomer.proven(opened.context)
         arrived = {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}
         _stage(
@@ -199,7 +199,7 @@ def run_invitation(
         file, draft = _drafted(hand, author, own, [card], founding)
         _say_draft(at, hand, file, card.member)
         opened.offer(author, own, file, draft)
-        _, request = _awaited(at, {card.member: opened.folder}, until, to_sign=True)
+        _, request = _await_request(at, {card.member: opened.folder}, until, to_sign=True)
         file = _with_signature(file, draft, card, request)
         if founding is None:
             _propose(at, hand, file, card.member)
@@ -225,7 +225,7 @@ def invite_founders(
     with ExitStack() as stack:
         codes = {name: stack.enter_context(_open_code(hand, own, None, until, name)) for name in names}
         _say_codes(at, codes)
-        cards = _gathered(at, codes, until)
+        cards = _await_cards(at, codes, until)
         members = tuple(card.entry().member() for card in (own, *cards.values()))
         _announce(codes, Founders(members))
         compared = steps.show_founders(at, members)
@@ -265,7 +265,7 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
     steps.classes_for(hand.config().member, founding.taxonomy, automation)
 
 
-def _gathered(at: SigningOptions, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
+def _await_cards(at: SigningOptions, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
     """Wait for the card of each newcomer.
 
     Raises:
@@ -297,19 +297,19 @@ def _replies(
     awaited = {name: opened.folder for name, opened in codes.items()}
     while awaited:
         _announce(codes, Founders(members, tuple(awaited)))
-        name, request = _awaited(at, awaited, until, to_sign=bool(members))
+        name, request = _await_request(at, awaited, until, to_sign=bool(members))
         del awaited[name]
         yield name, request
 
 
-def _admitting(at: SigningOptions, hand: Hand) -> Hand:
+def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
     """The coalition that the newcomer is to enter: the named one, or the only one with partners.
 
     Raises:
         ConfigError: it has no partners, or cannot take a member now.
     """
-    found = [each for each in taken_part_in(hand.home) if each.belonging.part == "member"]
-    shared = [each for each in found if len(each.file.in_force) > 1]
+    joined = [entry for entry in taken_part_in(hand.home) if entry.belonging.part == "member"]
+    shared = [entry for entry in joined if len(entry.file.in_force) > 1]
     if len(shared) == 1 and not at.coalition:
         hand = hand.within(shared[0].file.coalition)
     if not shared or len(hand.coalition().in_force) == 1:
@@ -319,7 +319,7 @@ def _admitting(at: SigningOptions, hand: Hand) -> Hand:
         )
     running().home, held = hand.home, hand.coalition()
     hand = hand.within(held.coalition)
-    if hand.home not in [each.home for each in shared]:
+    if hand.home not in [entry.home for entry in shared]:
         raise ConfigError(f"you take no part in {held.name} any more")
     if hand.home.coalition.stat().st_size > FILE_BYTES_MAX:
         raise ConfigError(
@@ -409,7 +409,7 @@ def _warn_if_local(code: Code) -> None:
         warn([f"the code works only on this machine. {cure}"], strict=False)
 
 
-def _awaited(
+def _await_request(
     at: SigningOptions, folders: dict[str, Folder], until: int, *, to_sign: bool
 ) -> tuple[str, Request]:
     """Wait until the node has noted a request of one of some newcomers. The node may restart meanwhile.
@@ -469,7 +469,7 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
     ):
         raise ConfigError(f"{card.member} has sent no certificate for the node on its card")
     signed = replace(draft, signatures=(Signature(key_id(key), key.suite, request.signature),))
-    records = {each.id: each for each in (certificate, *file.records)}
+    records = {record.id: record for record in (certificate, *file.records)}
     file = drafts.completed(
         replace(file, records=tuple(records.values()), draft=merge_signatures(draft, signed))
     )
@@ -481,13 +481,13 @@ def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str)
     require_open(hand, file, "propose")
     _require_no_proposal(hand)
     keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)
-    said = hand_in(hand, file, until=now() + DAYS * DAY_S)
-    others = ", ".join(said["missing"])
+    entry = hand_in(hand, file, until=now() + DAYS * DAY_S)
+    others = ", ".join(entry["missing"])
     _stage(
         at,
-        {"stage": "proposed", "newcomer": newcomer, **said},
-        f"You and {newcomer} have signed. The proposal is open until {when(said['until'])}.",
-        f"It needs {said['needed']} present members. Ask {others} to compare the key of {newcomer}, and to run:",
+        {"stage": "proposed", "newcomer": newcomer, **entry},
+        f"You and {newcomer} have signed. The proposal is open until {when(entry['until'])}.",
+        f"It needs {entry['needed']} present members. Ask {others} to compare the key of {newcomer}, and to run:",
         f"  comity coalition sign {newcomer}",
         f"Keep your node running: it then gives {newcomer} the coalition.",
     )

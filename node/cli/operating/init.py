@@ -91,7 +91,7 @@ def init(
             f"{home.path} has a node already, and nothing was changed. To write rules for a project: comity policy"
             f" template {RULES_FOLDER} --dagster ."
         )
-    named = member or _asked(at)
+    named = member or _ask_for_domain(at)
     if "." not in named:
         raise ConfigError(
             f"{named} has no dot. An organization is named by its domain, such as clinic-north.example, and cannot"
@@ -107,7 +107,9 @@ def init(
     held = local_node_for(base)
     folder = Path(os.path.relpath(held.rules)) if held.ruled else base / RULES_FOLDER
     proposed = propose_rules(folder, dagster, as_json=at.as_json)
-    _found(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
+    _found_own_coalition(
+        hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE
+    )
     value: dict[str, Any] = {
         "home": str(home.path),
         "member": wanted.member,
@@ -118,7 +120,7 @@ def init(
     show(value, at.as_json, lambda out: _say_made(out, value, home, key))
 
 
-def _asked(at: CommonOptions) -> str:
+def _ask_for_domain(at: CommonOptions) -> str:
     """Ask for the organization's name.
 
     Raises:
@@ -138,7 +140,7 @@ def _free_address(member: str) -> str:
     return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
 
 
-def _found(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
+def _found_own_coalition(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
@@ -159,17 +161,17 @@ def _found(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
         )
     except BaseException:
         # A home is whole, or it is missing. Otherwise the next try would find a node there.
-        made = {path for each in folders for path in each.glob("*")} - before
-        for path in (home.path,) if is_new else made:
+        added = {path for folder in folders for path in folder.glob("*")} - before
+        for path in (home.path,) if is_new else added:
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
         raise
 
 
-def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device | None) -> None:
+def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Device | None) -> None:
     from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY
 
     out.print(
-        f"Created the node of {made['member']} in {home.path}. Your organization is a coalition of one."
+        f"Created the node of {value['member']} in {home.path}. Your organization is a coalition of one."
     )
     if key is None or isinstance(key, Path):
         out.print(
@@ -178,9 +180,9 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     else:
         out.print(f"Your organization's key is at {key.name}. The node directory remembers the address.")
     out.print(
-        f"The rules of {made['policy']} are now in force" + ("." if made["written"] else ", as they were.")
+        f"The rules of {value['policy']} are now in force" + ("." if value["written"] else ", as they were.")
     )
-    say_proposals(out, made)
+    say_proposals(out, value)
     out.print("An edit of the rules counts only after you publish it:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
@@ -188,9 +190,9 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")
     out.print("Start the node. It runs in the background until `comity node stop`:")
     out.print("  comity node start --detach")
-    if made["service"]:
+    if value["service"]:
         out.print("Or let systemd run it from now on:")
-        out.print(f"  sudo systemctl enable --now {word(made['service'])}")
+        out.print(f"  sudo systemctl enable --now {word(value['service'])}")
     out.print("For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.")
     out.print(
         "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL."
@@ -205,7 +207,7 @@ def _say_made(out: Console, made: dict[str, Any], home: Home, key: Path | Device
     out.print("  defs = govern(defs)")
     out.print("If a function builds the definitions (@definitions), let it return govern(...) instead.")
     out.print("Tables that exist already get a record with:")
-    locations: list[str] = made["locations"]
+    locations: list[str] = value["locations"]
     if not locations:
         out.print("  comity adopt '*' --file FILE    # the file with your definitions")
     for location in locations:

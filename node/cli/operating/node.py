@@ -201,7 +201,7 @@ def start(
         options += ["--until-eof"] if until_eof else []
         _detach(place, log_file, options, as_json=at.as_json)
         return
-    _take(place, address or [], listen)
+    _claim_home(place, address or [], listen)
     from comity.node.dev.lifeline import end_with_input
     from comity.node.home.tokens import make_tokens
 
@@ -217,7 +217,7 @@ def start(
     from comity.node.run import read_home_contents, run_node
     from comity.node.telemetry.systemd import Readiness
 
-    house = read_home_contents(place)
+    contents = read_home_contents(place)
     readiness = Readiness.of_environment(os.environ)
 
     def ready(readiness: Ready) -> None:
@@ -227,7 +227,7 @@ def start(
             _say_ready(_ready_value(readiness), as_json=at.as_json)
 
     async def run() -> None:
-        await run_node(house, ready=ready, make_transport=transport_for(house), readiness=readiness)
+        await run_node(contents, ready=ready, make_transport=transport_for(contents), readiness=readiness)
 
     try:
         trio.run(run)
@@ -272,7 +272,7 @@ def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
         print(f"{ready['node']} is ready: listens on {where}, answers on {ready['socket']}", flush=True)  # noqa: T201
 
 
-def _take(home: Home, addresses: list[str], listen: str | None) -> None:
+def _claim_home(home: Home, addresses: list[str], listen: str | None) -> None:
     """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
     from comity.node.host.process_lock import hold_process_lock
 
@@ -285,12 +285,12 @@ def _take(home: Home, addresses: list[str], listen: str | None) -> None:
     hold_process_lock(home.process_lock)
 
 
-def transport_for(house: HomeContents) -> MakeTransport:
+def transport_for(contents: HomeContents) -> MakeTransport:
     """Return what connects a node with other members: libp2p. A coalition of one also works without that package."""
     from comity.gossip.no_peers import NoPeers
     from comity.node.run import libp2p_transport
 
-    files = [each.file for each in (house, *house.further) if not each.is_past]
+    files = [part.file for part in (contents, *contents.further) if not part.is_past]
     is_alone = all(len(file.in_force) == 1 for file in files)
     if is_alone and importlib.util.find_spec("libp2p") is None:
         return lambda _house, _handler: NoPeers()

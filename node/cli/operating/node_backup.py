@@ -63,20 +63,20 @@ def backup(
     hand = at.hand()
     hand.require_made()
     with work("making a backup", as_json=at.as_json) as shown:
-        made = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.told)
+        manifest = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.told)
     size = file.stat().st_size
     value = {
         "file": str(file),
         "bytes": size,
-        "node": made.node,
-        "made": made.made,
-        "files": sorted(made.files),
+        "node": manifest.node,
+        "made": manifest.made,
+        "files": sorted(manifest.files),
     }
 
     show_lines(
         value,
         at.as_json,
-        f"Wrote {file}: {made.node} as of {when(made.made)}, {size / MIB:.1f} MiB.",
+        f"Wrote {file}: {manifest.node} as of {when(manifest.made)}, {size / MIB:.1f} MiB.",
         "The backup has no key that signs. To restore a node from it, you also need the organization's key:",
         f"  comity node restore {file} HOME --organization-key FILE",
     )
@@ -144,22 +144,24 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     key = hand.place(organization_key)
     if isinstance(key, Device):
         key.check()
-    with work("restoring", as_json=as_json) as shown, restoring(hand.home) as made:
-        said = unpack_backup(file, made, shown.told)
-        make_tokens(made)
-        renewed = renew(Hand(made, hand.passphrase), key, days=days)
+    with work("restoring", as_json=as_json) as shown, restoring(hand.home) as new_home:
+        manifest = unpack_backup(file, new_home, shown.told)
+        make_tokens(new_home)
+        renewed = renew(Hand(new_home, hand.passphrase), key, days=days)
         if isinstance(key, Device):
-            remember(made, key, hand.home)
-        note_restore(made, said.made)
-        found = after_restore(made)
-    value = {"home": str(hand.home.path), "node": said.node, "made": said.made} | renewed_value(renewed)
-    value |= asdict(found)
-    has_ballots = all(epoch_of(each.file.epochs[-1]).ballot_keys for each in memberships(hand.home))
+            remember(new_home, key, hand.home)
+        note_restore(new_home, manifest.made)
+        aftermath = after_restore(new_home)
+    value = {"home": str(hand.home.path), "node": manifest.node, "made": manifest.made} | renewed_value(
+        renewed
+    )
+    value |= asdict(aftermath)
+    has_ballots = all(epoch_of(entry.file.epochs[-1]).ballot_keys for entry in memberships(hand.home))
 
     def say(out: Console) -> None:
-        out.print(f"Made {hand.home.path}: {said.node} as of {when(said.made)}, with a new key.")
+        out.print(f"Made {hand.home.path}: {manifest.node} as of {when(manifest.made)}, with a new key.")
         say_renewed(out, hand, renewed)
-        _say_after_restore(out, hand, found)
+        _say_after_restore(out, hand, aftermath)
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(
@@ -181,20 +183,20 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     from comity.node.maintenance.restores import after_restore, confirm
 
     hand.require_made()
-    found = after_restore(hand.home)
+    aftermath = after_restore(hand.home)
     if not as_json:
-        _say_after_restore(Console(), hand, found)
-        if (found.lists or found.credentials) and sys.stdin.isatty():
+        _say_after_restore(Console(), hand, aftermath)
+        if (aftermath.lists or aftermath.credentials) and sys.stdin.isatty():
             require_yes("Is each list up to date, and may each credential count again?")
     is_new = confirm(hand.home)
-    said = "Nothing waits for a confirmation in this node directory."
-    if is_new and (found.lists or found.credentials):
-        said = "Confirmed: the lists and credentials that waited count again."
+    line = "Nothing waits for a confirmation in this node directory."
+    if is_new and (aftermath.lists or aftermath.credentials):
+        line = "Confirmed: the lists and credentials that waited count again."
     elif is_new:
-        said = "Confirmed. No list or credential was waiting."
-    said += " Partners get copies and keys under the present rules." * is_new
-    value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
-    show_lines(value, as_json, said)
+        line = "Confirmed. No list or credential was waiting."
+    line += " Partners get copies and keys under the present rules." * is_new
+    value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(aftermath)
+    show_lines(value, as_json, line)
 
 
 def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> None:

@@ -34,10 +34,10 @@ def doctor(at: CommonOptions) -> None:
     from comity.node.maintenance.doctor import examine
 
     place = find_home(local_home(at.home) or at.home, os.environ)
-    found = examine(place, SystemClock(), os.environ)
-    wrong = any(finding.verdict == "wrong" for finding in found)
-    value = {"home": str(place.path), "sound": not wrong, "checks": [asdict(finding) for finding in found]}
-    show(value, at.as_json, lambda out: _say(out, found))
+    findings = examine(place, SystemClock(), os.environ)
+    wrong = any(finding.verdict == "wrong" for finding in findings)
+    value = {"home": str(place.path), "sound": not wrong, "checks": [asdict(finding) for finding in findings]}
+    show(value, at.as_json, lambda out: _say(out, findings))
     if wrong:
         raise typer.Exit(NEGATIVE)
 

@@ -34,19 +34,19 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
     hand, thing = at.hand(), "file" if store.is_dir() else "table"
     client, own = hand.bridge(), hand.config().member
     with work(f"looking for the {thing}s", as_json=at.as_json):
-        old = {key_of(each): each for each in client.out_of_date("store")}
+        old = {key_of(version): version for version in client.out_of_date("store")}
         old_files = _look_in(store.absolute(), client, old)
-    due = [each for each in old_files if not each.doubt and (each.places() or not each.version.is_deleted)]
-    elsewhere = {key for key, each in old.items() if not each.is_deleted} - {
-        key_of(each.version) for each in old_files
+    due = [held for held in old_files if not held.doubt and (held.places() or not held.version.is_deleted)]
+    elsewhere = {key for key, version in old.items() if not version.is_deleted} - {
+        key_of(held.version) for held in old_files
     }
     value: dict[str, Any] = {
         "versions": [
-            {"asset": v.asset, "partition": v.partition, "generation": v.generation, "files": each.places()}
-            for each in due
-            for v in [each.version]
+            {"asset": v.asset, "partition": v.partition, "generation": v.generation, "files": held.places()}
+            for held in due
+            for v in [held.version]
         ],
-        "left": [each.doubt for each in old_files if each.doubt],
+        "left": [held.doubt for held in old_files if held.doubt],
         "elsewhere": sorted({asset for asset, *_ in elsewhere}),
         "removed": False,
     }
@@ -57,10 +57,10 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
             require_yes(f"Delete these {thing}s, and tell the partners?")
         with work(f"deleting {thing}s", as_json=at.as_json) as shown:
             deleted = _delete(client, due, shown.told)
-        said = (
+        line = (
             f"Deleted {counted(deleted, thing)}. The node has signed that for {counted(len(due), 'version')}."
         )
-        show_lines(value | {"removed": True}, at.as_json, said, NOT_REACHED)
+        show_lines(value | {"removed": True}, at.as_json, line, NOT_REACHED)
     else:
         show_lines(value, at.as_json, *["Nothing was deleted. To delete them, add --yes."] * bool(due))
     if value["left"]:
@@ -81,21 +81,21 @@ def _look_in(
 
 
 def _delete(
-    client: NodeClient, due: Sequence[OldFiles | OldTables], told: Callable[[str, int, int], object]
+    client: NodeClient, due: Sequence[OldFiles | OldTables], progress: Callable[[str, int, int], object]
 ) -> int:
     deleted = delete_tables(client, [version for version in due if isinstance(version, OldTables)])
     for done, version in enumerate(due):
         if isinstance(version, OldFiles):
-            told("deleting files", done, len(due))
+            progress("deleting files", done, len(due))
             deleted += version.delete(client)
     return deleted
 
 
 def _say(out: Console, value: dict[str, Any], own: str) -> None:
     rows = (
-        (own_name(slot_of(each["asset"], each["partition"]), own), each["generation"], file)
-        for each in value["versions"]
-        for file in each["files"] or ["none is left here"]
+        (own_name(slot_of(version["asset"], version["partition"]), own), version["generation"], file)
+        for version in value["versions"]
+        for file in version["files"] or ["none is left here"]
     )
     table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This store has nothing that is out of date.")
     for entry in value["left"]:

@@ -47,33 +47,33 @@ def status(
 
     try:
         with work("waiting", as_json=at.as_json) as shown:
-            said = awaited_status(at.hand().reader(), until, within if until is not None else 0.0, shown.told)
+            view = awaited_status(at.hand().reader(), until, within if until is not None else 0.0, shown.told)
     except NodeError as exc:
         if exc.code == OUT and until is not None:
             # This coalition decides nothing, however well the others do.
             fail(exc, as_json=at.as_json)
         raise
-    is_late = until is not None and not _reached(said, until)
+    is_late = until is not None and not _is_reached(view, until)
 
     def say(out: Console) -> None:
-        _say_status(out, said)
-        for coalition in said.get("coalitions_out", ()):
+        _say_status(out, view)
+        for coalition in view.get("coalitions_out", ()):
             out.print(f"The coalition {coalition['name']} is out: {coalition['problem']}.")
         if until is not None and is_late:
-            _say_late(out, said, until)
+            _say_late(out, view, until)
 
-    show(said, at.as_json, say)
+    show(view, at.as_json, say)
     if is_late:
         raise typer.Exit(NEGATIVE)
 
 
 def awaited_status(
-    client: NodeClient, until: str | None, within_s: float, told: Callable[[str], None] = lambda _: None
+    client: NodeClient, until: str | None, within_s: float, on_wait: Callable[[str], None] = lambda _: None
 ) -> NodeStatus:
     """Return the node's status as soon as it is as wanted, or when the time is over.
 
     Args:
-        told: is called with the reason for the wait.
+        on_wait: is called with the reason for the wait.
     """
     from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError
@@ -82,7 +82,7 @@ def awaited_status(
     while True:
         late = time.monotonic() >= deadline
         try:
-            said = client.status()
+            state = client.status()
         except NodeNotRunningError as exc:
             # The user may have started the node a moment ago.
             if late and until is not None and isinstance(exc, NodeStartingError):
@@ -92,23 +92,23 @@ def awaited_status(
                 ) from None
             if late:
                 raise
-            told("waiting for the node to start")
+            on_wait("waiting for the node to start")
         else:
-            if late or until is None or _reached(said, until) or not _is_member(said):
-                return said
-            told(_waits_for(said, until))
+            if late or until is None or _is_reached(state, until) or not _is_member(state):
+                return state
+            on_wait(_wait_reason(state, until))
         time.sleep(POLL_S)
 
 
 def _is_member(status: NodeStatus) -> bool:
-    return any(each["self"] for each in status["members"])
+    return any(member["self"] for member in status["members"])
 
 
 def _is_set_back(status: NodeStatus) -> bool:
     return (log := status.get("log")) is not None and log["set_back"]
 
 
-def _reached(status: NodeStatus, until: str) -> bool:
+def _is_reached(status: NodeStatus, until: str) -> bool:
     if not (status["governance_complete"] and status["votes"] and _is_member(status)):
         return False
     if status.get("undecidable"):
@@ -118,7 +118,7 @@ def _reached(status: NodeStatus, until: str) -> bool:
     )
 
 
-def _waits_for(status: NodeStatus, until: str) -> str:
+def _wait_reason(status: NodeStatus, until: str) -> str:
     """Return the reason for the wait, in one line."""
     if not status["governance_complete"]:
         return "waiting for taxonomy and policies"
@@ -134,7 +134,7 @@ def _waits_for(status: NodeStatus, until: str) -> str:
     return "waiting: the node reads the records of other members, and does not vote yet"
 
 
-def _can_decide(status: NodeStatus) -> str:
+def _quorum_in_words(status: NodeStatus) -> str:
     if status["quorum_reachable"]:
         return "quorum available"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
@@ -144,7 +144,7 @@ def _can_decide(status: NodeStatus) -> str:
 
 def _votes_missing(status: NodeStatus) -> str:
     """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
-    silent = [each["member"] for each in status["members"] if each["connected"] and not each["counted"]]
+    silent = [peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]]
     return f"the votes of {', '.join(silent)} do not count, so nothing can be decided"
 
 
@@ -152,8 +152,8 @@ def _say_late(out: Console, status: NodeStatus, until: str) -> None:
     """Say why the node is not as wanted yet, and what to do next."""
     if not _is_member(status):
         return
-    out.print(f"Not reached in time: {_waits_for(status, until).removeprefix('waiting: ')}.")
-    away = [each["member"] for each in status["members"] if not each["connected"]]
+    out.print(f"Not reached in time: {_wait_reason(status, until).removeprefix('waiting: ')}.")
+    away = [member["member"] for member in status["members"] if not member["connected"]]
     is_in_reach = status["reachable"] >= status["quorum"]
     if is_in_reach and (status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])):
         out.print("The reason, and what to do: comity node status")
@@ -212,7 +212,7 @@ def _say_status(out: Console, status: NodeStatus) -> None:
     out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
     out.print(
         f"{status['reachable']} of {len(status['members'])} members reachable, a quorum is {status['quorum']}:"
-        f" {_can_decide(status)}."
+        f" {_quorum_in_words(status)}."
     )
     _say_obstacles(out, status)
     table(
@@ -220,20 +220,20 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         ("MEMBER", "REACHABLE", "SINCE", "VERSION"),
         (
             (
-                each["member"],
-                _how_reached(each),
-                when(each["since"]) if each["since"] else "never since this node began",
+                member["member"],
+                _how_reached(member),
+                when(member["since"]) if member["since"] else "never since this node began",
                 # A node that was not restarted since the upgrade may not say it.
-                ", ".join(each.get("versions", ())) or "unknown",
+                ", ".join(member.get("versions", ())) or "unknown",
             )
-            for each in status["members"]
+            for member in status["members"]
         ),
         "",
     )
     away = [
-        each["member"]
-        for each in status["members"]
-        if not (each["connected"] or each["problem"] or each.get("dials_out"))
+        member["member"]
+        for member in status["members"]
+        if not (member["connected"] or member["problem"] or member.get("dials_out"))
     ]
     if away:
         out.print(f"Ask {' and '.join(away)} whether the node runs.")
@@ -264,13 +264,13 @@ def _say_status(out: Console, status: NodeStatus) -> None:
 
 def _say_log(out: Console, log: LogStatus) -> None:
     out.print(f"Log: {log['summary']}.")
-    if failing := [f"{each['witness']} ({each['problem']})" for each in log["witnesses"] if each["problem"]]:
+    if failing := [f"{row['witness']} ({row['problem']})" for row in log["witnesses"] if row["problem"]]:
         out.print(f"Witnesses that do not cosign: {', '.join(failing)}.")
 
 
 def _say_misbehaviour(out: Console, member: str, misbehaviour: Misbehaviour, *, counted: bool) -> None:
     proofs = misbehaviour["proofs"]
-    rules = ", ".join(sorted({each["rule"] for each in proofs}))
+    rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
     held = "1 proof is held" if misbehaviour["count"] == 1 else f"{misbehaviour['count']} proofs are held"
     without = (
         ""

@@ -26,13 +26,13 @@ def page(
     nothing: a person signs an approval in the browser with their own key.
     """
     hand = at.hand()
-    made = (hand.reader() if look_only else hand.operator()).page_link()
+    link = (hand.reader() if look_only else hand.operator()).page_link()
 
     def say(out: Console) -> None:
-        out.print(made["link"])
+        out.print(link["link"])
         does = (
-            "it can only look" if made["role"] == "reader" else "it can look, and submit what is signed there"
+            "it can only look" if link["role"] == "reader" else "it can look, and submit what is signed there"
         )
-        out.print(f"Open it within {made['seconds']} seconds. It works for one browser, once; {does}.")
+        out.print(f"Open it within {link['seconds']} seconds. It works for one browser, once; {does}.")
 
-    show(made, at.as_json, say)
+    show(link, at.as_json, say)

@@ -79,7 +79,7 @@ def issue(
     ends = now + days * DAY_S
     ca = trusted_by_workers(home, config, now)
     host = names_of(config)[0]
-    made = {
+    variables = {
         "COMITY_NODE": f"https://{f'[{host}]' if ':' in host else host}:{host_and_port(config.workers_listen)[1]}",
         "COMITY_TOKEN": issue_token(home, name, assets, realm, now, ends),
         "COMITY_CA": ca,
@@ -88,9 +88,9 @@ def issue(
     bounds = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
     lines = [
         f"# Worker {name} of {config.member}: {bounds}, until {when(ends)}.",
-        *(f"{variable}={value}" for variable, value in made.items()),
+        *(f"{variable}={value}" for variable, value in variables.items()),
     ]
-    value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": made}
+    value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": variables}
     value["warnings"] = warnings
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
@@ -102,12 +102,12 @@ def issue(
     show_lines(value, at.as_json, *lines)
 
 
-def _patterns(hand: Hand, given: list[str]) -> tuple[tuple[str, ...], list[str]]:
+def _patterns(hand: Hand, typed: list[str]) -> tuple[tuple[str, ...], list[str]]:
     """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
     from comity.node.signing.known_names import known_names
 
     whole = partial(whole_pattern, member=hand.config().member, domains=hand.domains(), of_everybody=True)
-    assets, known = tuple(dict.fromkeys(map(whole, given))), known_names(hand)
+    assets, known = tuple(dict.fromkeys(map(whole, typed))), known_names(hand)
     warnings = known.asset_warnings(assets) if known is not None else []
     warn(warnings, strict=False)
     return assets, warnings

@@ -77,19 +77,19 @@ def _change(
     home, domains = hand.home, hand.domains()
     member = read_config(home.config).member
     observed = before = read_observed(home.path)
-    wholes = [whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in patterns]
+    wholes = [whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in patterns]
     for pattern in wholes:
         observed = change(observed, pattern)
     if observed != before:
         write_observed(home, observed)
-    problem = _have_signed(hand) if home.governed.exists() else ""
+    problem = _sign_change(hand) if home.governed.exists() else ""
     noted = read_noted(home)
     warnings = [
-        f"no policy covers {assets_as_written(each)}: is the name right?"
-        for each in wholes
+        f"no policy covers {assets_as_written(name)}: is the name right?"
+        for name in wholes
         if noted
-        and "*" not in each
-        and not any(pattern_matches(one, each) for one in noted.get("patterns", ()))
+        and "*" not in name
+        and not any(pattern_matches(covered, name) for covered in noted.get("patterns", ()))
     ]
     # Another command may have changed the wish meanwhile. A node of an earlier release signs nothing.
     if "signed" in noted and tuple(noted["signed"]) not in (
@@ -114,7 +114,7 @@ def _change(
     show_lines(value, at.as_json, _in_words(value["patterns"]))
 
 
-def _have_signed(hand: Hand) -> str:
+def _sign_change(hand: Hand) -> str:
     """Have the node sign the wish, or sign it for a stopped node. Returns the error that prevents it, if any."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
@@ -161,8 +161,8 @@ def report(
     days: Annotated[int, number(1, 90, "Only steps of the last so many days. The node keeps 90 days.")] = 90,
 ) -> None:
     """Show how the steps in audit mode would have been decided, by asset and reason, and what to do next."""
-    found = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
-    show(found, at.as_json, lambda out: say_report(out, found))
+    value = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
+    show(value, at.as_json, lambda out: say_report(out, value))
 
 
 def say_report(out: Console, report: ObservationReport) -> None:
@@ -186,8 +186,8 @@ def say_report(out: Console, report: ObservationReport) -> None:
     alike: defaultdict[str, list[list[ObservationEntry]]] = defaultdict(list)
     for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
         listed = list(entries)
-        alike[repr([_told(each) for each in listed])].append(listed)
-    for group in sorted(alike.values(), key=lambda group: _place(group[0])):
+        alike[repr([_grouping_key(entry) for entry in listed])].append(listed)
+    for group in sorted(alike.values(), key=lambda group: _rank(group[0])):
         _say_assets(out, group)
     if left_open := report.get("left_open"):
         out.print()
@@ -204,15 +204,15 @@ def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
         out.print(f"  {gap['asset']}: {gap['message']}")
 
 
-def _place(listed: Sequence[ObservationEntry]) -> int:
+def _rank(listed: Sequence[ObservationEntry]) -> int:
     """The place of an asset in the report, by the worst outcome of its newest run."""
-    return min((_ORDER.index(each["outcome"]) for each in listed if each["in_newest"]), default=len(_ORDER))
+    return min((_ORDER.index(row["outcome"]) for row in listed if row["in_newest"]), default=len(_ORDER))
 
 
-def _told(entry: ObservationEntry) -> Sequence[object]:
+def _grouping_key(entry: ObservationEntry) -> Sequence[object]:
     """An entry of the report: one reason, and the assets that share it with the same advice."""
-    said: dict[str, object] = dict(entry)
-    return [said[name] for name in ("outcome", "message", "in_newest", "outdated", "readers", "advice")]
+    fields: dict[str, object] = dict(entry)
+    return [fields[name] for name in ("outcome", "message", "in_newest", "outdated", "readers", "advice")]
 
 
 def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
@@ -248,11 +248,11 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
     for alike in by_action.values():
         sentences = dict.fromkeys(sentence for entry in alike for sentence in entry["advice"].split(". "))
         out.print(f"    next: {visible_word('. '.join(sentences))}")
-        for line in _together([entry["command"] for entry in alike if entry["command"]]):
+        for line in _merged_commands([entry["command"] for entry in alike if entry["command"]]):
             out.print(f"      {line}")
 
 
-def _together(commands: Sequence[str]) -> list[str]:
+def _merged_commands(commands: Sequence[str]) -> list[str]:
     """The commands, each once. `comity audit-mode end` takes many assets, so one command is enough for it."""
     # The API and --json keep the former name, which programs may compare.
     renamed = [command.replace("comity observe end ", _END, 1) for command in dict.fromkeys(commands)]

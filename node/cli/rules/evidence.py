@@ -63,21 +63,21 @@ def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
         quoted = decode(quoted.report, Quoted, QUOTED_BYTES_MAX)
     for kind, start in STARTS.items():
         if re.match(start, quoted.report):
-            return kind, _from_tools(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
+            return kind, _tpm2_quote(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
     raise ConfigError(
         f"{file} is not evidence of a TPM 2.0, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, in binary, hex or base64."
         " Name the evidence first, and certificates after it"
     )
 
 
-def _from_tools(message: bytes, files: list[bytes]) -> Quoted:
+def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
     """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
     from comity.attestation.evidence.certificates import certificates_in, read_file
     from comity.protocol.deciding.evidence import Quoted
 
-    leaves = [one.der for file in files for one in certificates_in(file) if not one.may_issue()]
+    leaves = [cert.der for file in files for cert in certificates_in(file) if not cert.may_issue()]
     parts: dict[str, bytes] = {}
-    for file in (each for each in files if not read_file(each) and b"-----BEGIN" not in each):
+    for file in (data for data in files if not read_file(data) and b"-----BEGIN" not in data):
         if re.match(rb"\0[\x14\x16\x18]\0[\4\x0b-\x0d]", file):
             parts["signature"] = file
         elif key := re.fullmatch(rb"(?s)(?:..)??(\0[\1\x23]\0[\4\x0b-\x0d].*)", file):
@@ -98,9 +98,9 @@ def _from_tools(message: bytes, files: list[bytes]) -> Quoted:
 def _roots(file: Path) -> dict[bytes, bytes]:
     from comity.attestation.evidence.verifying import roots_in
 
-    if not (found := roots_in(content_of(file))):
+    if not (roots := roots_in(content_of(file))):
         raise ConfigError(f"--root {file} has no certificate of a root, in PEM or DER")
-    return found
+    return roots
 
 
 @command(
@@ -148,8 +148,8 @@ def check(
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
         raise ConfigError(f"--nonce {nonce!r:.80} is not hex: write two digits for each byte")
     t = seconds_of("--at", moment) if moment else int(time.time())
-    others = [content_of(each) for each in endorsements or ()]
-    roots = {digest: der for each in root or () for digest, der in _roots(each).items()}
+    others = [content_of(path) for path in endorsements or ()]
+    roots = {digest: der for path in root or () for digest, der in _roots(path).items()}
     kind, quoted = _evidence(file, others)
     require_firmware(kind, firmware or ())
     for named, data in zip(endorsements or (), others, strict=True):
@@ -163,7 +163,7 @@ def check(
         verdict.lines += firmware_lines(verdict, firmware or ())
     deciding = verdict.deciding if verdict.tier < TIER_MAX else None
     sound, late = verdict.tier > 0, deciding and _ABOUT_TIME.search(deciding.text)
-    made = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
+    made_at = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
     result = {
         "kind": kind,
         "at": t,
@@ -172,7 +172,7 @@ def check(
         "platform": platform_of(kind, verdict).hex() if sound else "",
         "firmware": verdict.firmware if sound else "",
         "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
-        "hint": f"To judge it at another time, add --at {when(min(made, 2**37)) if made else 'TIME'}."
+        "hint": f"To judge it at another time, add --at {when(min(made_at, 2**37)) if made_at else 'TIME'}."
         if late
         else "",
     }

@@ -44,14 +44,14 @@ def propose_rules(
 
     ruled = (folder / POLICY_FILE).exists()
     with work("reading the Dagster project", as_json=as_json):
-        found = _read_project(dagster) if scripts is None else {}
-    read = {name: each for name, each in found.items() if not each.problem}
-    unread = {name: each.problem.split("\n  ") for name, each in found.items() if each.problem}
+        locations = _read_project(dagster) if scripts is None else {}
+    read = {name: location for name, location in locations.items() if not location.problem}
+    unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
     if unread and not read and not ruled:
         name, (problem, *lines) = next(iter(unread.items()))
         raise ProjectFailedError("\n  ".join([f"{name}: {problem}; nothing was made", *lines]))
-    tables = tuple({table.asset: table for each in read.values() for table in each.tables}.values())
-    if not found and dagster is None:
+    tables = tuple({table.asset: table for location in read.values() for table in location.tables}.values())
+    if not locations and dagster is None:
         tables = tuple(scripted_tables(scripts or Path()))
     lacking: dict[str, str] = {}
     if ruled and tables:
@@ -64,14 +64,14 @@ def propose_rules(
             for path, text in zip((folder / POLICY_FILE, source.rules_path), texts, strict=True)
             if text
         }
-    files, notable = proposed_files(tables, {name for each in read.values() for name in each.read})
+    files, notable = proposed_files(tables, {name for entry in read.values() for name in entry.read})
     return {
         "written": list(map(str, write_missing(folder, files))),
         "ruled": ruled,
         "policy": str(folder / POLICY_FILE),
         "locations": list(read),
         "assets": len(tables),
-        "proposals": [] if ruled else [each.value() for each in notable],
+        "proposals": [] if ruled else [proposal.value() for proposal in notable],
         "additions": lacking,
         "unread": [
             {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
@@ -98,15 +98,15 @@ def _read_project(dagster: Path | None) -> dict[str, Location]:
     return read_tables(projects)
 
 
-def say_proposals(out: Console, made: dict[str, Any]) -> None:
+def say_proposals(out: Console, value: dict[str, Any]) -> None:
     """Print what was found in a project, so that people look at it."""
-    for failure in made["unread"]:
+    for failure in value["unread"]:
         out.print(
             f"Nothing is proposed for the assets of {failure['location']}, because {failure['problem']}:"
         )
         for line in failure["traceback"]:
             out.print(f"  {line}")
-    for path, text in made["additions"].items():
+    for path, text in value["additions"].items():
         if path.endswith(".toml"):
             out.print(
                 f"{path} lacks entries for assets of the project. Add them before its first [[assets]],"
@@ -116,31 +116,29 @@ def say_proposals(out: Console, made: dict[str, Any]) -> None:
             out.print(f"These entries need a rule. Add it to {path}:")
         for line in ["", *text.splitlines(), ""]:
             out.print(line)
-    if made["additions"]:
+    if value["additions"]:
         out.print("If your node runs with these rules, bring the change into force:")
-        out.print(f"  comity policy publish --policy {word(str(made['policy']))}")
-    if not made["ruled"]:
-        _say_effects(out, made)
+        out.print(f"  comity policy publish --policy {word(str(value['policy']))}")
+    if not value["ruled"]:
+        _say_effects(out, value)
 
 
-def _say_effects(out: Console, made: dict[str, Any]) -> None:
+def _say_effects(out: Console, value: dict[str, Any]) -> None:
     """Print what new rules will do in the next run, and what they cannot know."""
-    proposals = made["proposals"]
-    if made["assets"]:
-        out.print(f"The rules were proposed from the {counted(made['assets'], 'asset')} of the project.")
+    proposals = value["proposals"]
+    if value["assets"]:
+        out.print(f"The rules were proposed from the {counted(value['assets'], 'asset')} of the project.")
     else:
         out.print("No Dagster assets and no outputs of comity.step were found here.")
         out.print("If you have some, `comity policy template comity --dagster FILE` proposes their entries.")
     if proposals:
-        rows = (
-            (each["asset"], ", ".join(each["personal"]) or "-", each["leaves"] or "-") for each in proposals
-        )
+        rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
         out.print("Look at these assets, and correct the rules if they are wrong:")
         table(out, ("ASSET", "LOOKS PERSONAL", "LEAVES THE ORGANIZATION"), rows, "")
-    effects = [each["next_run"] for each in proposals if each["next_run"]]
+    effects = [row["next_run"] for row in proposals if row["next_run"]]
     for line in effects or ["No asset is known to leave the organization, so nothing is dropped yet."]:
         out.print(line)
-    out.print(f'An asset leaves if its entry in {made["policy"]} has data_class = "outgoing".')
+    out.print(f'An asset leaves if its entry in {value["policy"]} has data_class = "outgoing".')
     out.print(
         "It loses the columns in that file's list `personal`: those found in your code, and usual names such as *email."
     )
@@ -152,4 +150,4 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
     out.print("It also loses such a column that its own step renames. To follow a rename in an earlier step,")
     out.print("list the names below [column_classes.internal], too, and run all steps again.")
     out.print("An entry that masks such a column then has to list its columns: see docs/masking.md.")
-    out.print(f"For a first policy, edit only {made['policy']}.")
+    out.print(f"For a first policy, edit only {value['policy']}.")

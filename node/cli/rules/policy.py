@@ -76,8 +76,8 @@ def template(
     if scripts is not None and (dagster is not None or not scripts.is_dir()):
         raise ConfigError("--scripts needs a folder that exists, and cannot be combined with --dagster")
     if dagster is not None or scripts is not None:
-        made = propose_rules(folder, dagster, as_json=as_json, scripts=scripts)
-        show({"files": made["written"]} | made, as_json, lambda out: _say_proposed(out, folder, made))
+        value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts)
+        show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
         return
     from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
     from comity.node.home.private_files import PUBLIC, translated, write_file
@@ -103,12 +103,12 @@ def template(
     )
 
 
-def _say_proposed(out: Console, folder: Path, made: dict[str, Any]) -> None:
-    listed = ", ".join(made["written"])
+def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
+    listed = ", ".join(value["written"])
     out.print(f"Wrote {listed}" if listed else f"Wrote nothing, because {folder} has rules already.")
-    if made["ruled"] and made["assets"] and not made["additions"]:
-        out.print(f"They cover the {counted(made['assets'], 'asset')} of the project.")
-    say_proposals(out, made)
+    if value["ruled"] and value["assets"] and not value["additions"]:
+        out.print(f"They cover the {counted(value['assets'], 'asset')} of the project.")
+    say_proposals(out, value)
 
 
 @command(
@@ -193,7 +193,7 @@ def _say_linted(
     out: Console, value: dict[str, Any], problems: Sequence[LintProblem], *, has_entries: bool
 ) -> None:
     say_warnings(out, value["names"])
-    _say_found(out, Path(value["file"]), problems, value["obligations"])
+    _say_problems_and_obligations(out, Path(value["file"]), problems, value["obligations"])
     say_left_open(out, value["left_open"])
     out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
     if has_entries:
@@ -206,13 +206,13 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
 
     rows: list[dict[str, Any]] = [
         {
-            "rule": each.written.rule.id,
-            "pattern": each.entry[1].pattern if each.entry is not None else "",
-            "code": each.obligation.code,
-            "parameters": each.obligation.parameters,
-            "message": _counting(each),
+            "rule": obliged.written.rule.id,
+            "pattern": obliged.entry[1].pattern if obliged.entry is not None else "",
+            "code": obliged.obligation.code,
+            "parameters": obliged.obligation.parameters,
+            "message": _counting(obliged),
         }
-        for each in obligations_of(rules, names)
+        for obliged in obligations_of(rules, names)
     ]
     # The lint cannot see that the rule of a line holds for its own entry alone.
     return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
@@ -295,7 +295,7 @@ def try_policy(
         raise typer.Exit(NEGATIVE)
 
 
-def _say_found(
+def _say_problems_and_obligations(
     out: Console, rules: Path, problems: Sequence[LintProblem], obligations: Sequence[dict[str, Any]]
 ) -> None:
     """Print the problems of rules, and what their obligations count."""

@@ -180,7 +180,7 @@ def _foreseen(
     hand: Hand, draft: DraftForm, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
-    own, result = f"{hand.config().member}/", list[AssetForecast]()
+    own, forecasts = f"{hand.config().member}/", list[AssetForecast]()
     names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) is entry)
     for asset in names[:FORESEEN_MAX]:
         with suppress(NodeError):
@@ -193,8 +193,8 @@ def _foreseen(
                 columns = [column_as_written(name) for version in read for name in version["columns"]]
                 permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
                 written = [column_as_written(name) for name in versions[0]["columns"]]
-                result += (AssetForecast(asset, columns, permitted, written) for permitted in permits[:1])
-    return result
+                forecasts += (AssetForecast(asset, columns, permitted, written) for permitted in permits[:1])
+    return forecasts
 
 
 def _effects(
@@ -251,9 +251,9 @@ def _say_changes(
 ) -> None:
     say_warnings(out, value["warnings"])
     # The lines on assets say what changed entries and rules mean.
-    told = [change for change in value["changes"] if not (effects and _is_told_by_assets(change))]
-    if told:
-        say_changes(out, told, value["epoch"] - 1)
+    others = [change for change in value["changes"] if not (effects and _is_told_by_assets(change))]
+    if others:
+        say_changes(out, others, value["epoch"] - 1)
     for change in effects:
         out.print(
             change.asset,

@@ -27,21 +27,21 @@ def grouped(
         without[f"{decision.code} {decision.message}"].append(decision)
     return {
         "judged": judged,
-        "others": len({each.decision for group in differing.values() for each in group}),
+        "others": len({entry.decision for group in differing.values() for entry in group}),
         "differences": [
             {
                 name: value
                 for name, value in asdict(group[0]).items()
                 if name not in ("decision", "at", "member")
             }
-            | {"newest": group[0].at, "decisions": [each.decision for each in group]}
+            | {"newest": group[0].at, "decisions": [entry.decision for entry in group]}
             for group in differing.values()
         ],
         "unjudged": [
             {
                 "code": group[0].code,
                 "message": group[0].message,
-                "decisions": [each.decision for each in group],
+                "decisions": [entry.decision for entry in group],
             }
             for group in without.values()
         ],
@@ -52,7 +52,7 @@ def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
     """Print the result of a trial at the member `own`."""
 
     def terms(listed: Sequence[dict[str, Any]]) -> list[TermForm]:
-        return [TermForm(**each) for each in listed]
+        return [TermForm(**term) for term in listed]
 
     if trial["differences"]:
         table(
@@ -60,17 +60,17 @@ def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
             ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"),
             (
                 (
-                    own_name(each["asset"], own),
-                    each["decided"],
-                    each["foreseen"],
-                    _columns(each),
-                    len(each["decisions"]),
-                    short(each["decisions"][0]),
+                    own_name(difference["asset"], own),
+                    difference["decided"],
+                    difference["foreseen"],
+                    _columns(difference),
+                    len(difference["decisions"]),
+                    short(difference["decisions"][0]),
                     "the draft does not cover it"
-                    if each["foreseen"] == "ungoverned"
-                    else _why(terms(each["causes"]), terms(each["causes_gone"])),
+                    if difference["foreseen"] == "ungoverned"
+                    else _why(terms(difference["causes"]), terms(difference["causes_gone"])),
                 )
-                for each in trial["differences"]
+                for difference in trial["differences"]
             ),
             "",
         )
@@ -90,4 +90,4 @@ def _columns(difference: dict[str, Any]) -> str:
 
 def _why(causes: Sequence[TermForm], gone: Sequence[TermForm]) -> str:
 
-    return "; ".join([*map(with_columns, causes), *(f"no longer: {with_columns(each)}" for each in gone)])
+    return "; ".join([*map(with_columns, causes), *(f"no longer: {with_columns(cause)}" for cause in gone)])

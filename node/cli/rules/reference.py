@@ -61,7 +61,7 @@ def publish_reference(
     from comity.node.signing.publications import Machines, measured_for, publisher_warnings, reference_record
 
     hand, warnings = at.hand(), list[str]()
-    installed, files, locks, platforms = (list(each or ()) for each in (distributions, code, lock, platform))
+    installed, files, locks, platforms = (list(ids or ()) for ids in (distributions, code, lock, platform))
     if from_intent:
         measured = measured_for(hand, from_intent)
         installed, files = [*installed, measured["distributions"]], [*files, measured["code"]]

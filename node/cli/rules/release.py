@@ -133,9 +133,9 @@ def approve(
     confirm(at, rows, "Approve these copies?", yes=yes or bool(version))
 
     def sign(row: ReleaseEntry) -> SignedRecord:
-        made, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
+        version_id, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
         return version_agreement(
-            author, made, digest, row["to"], now() + (days or VERSION_DAYS) * DAY_S, now()
+            author, version_id, digest, row["to"], now() + (days or VERSION_DAYS) * DAY_S, now()
         )
 
     _deliver_each(at, hand, credential, rows, map(sign, rows), out, "Approved")
@@ -165,11 +165,11 @@ def _agree_to_all(
             " The policy's `[[releases]]` must name a member of another coalition first, and '*' then covers it, too"
         )
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
-    before = _answer(hand, whole, to).causes if out is None else []
+    before = _releasable(hand, whole, to).causes if out is None else []
     done = hand.deliver(signed, out, publish=out is None)
-    lacking = _answer(hand, whole, to).causes if out is None else []
+    lacking = _releasable(hand, whole, to).causes if out is None else []
     problem = _why_in_vain(hand, credential, whole, lacking) if lacking and lacking == before else ""
-    done |= {"asset": whole, "to": to, "lacking": [each.message for each in lacking], "problem": problem}
+    done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
     who = "every member" if to == "*" else to
 
     def say(console: Console) -> None:
@@ -262,7 +262,7 @@ def _needs_version(hand: Hand, asset: str, to: str) -> bool:
     with suppress(NodeError, ConfigError):
         if any(to in ("", "*") or row["to"] in (to, "*") for row in _versions(hand, asset)):
             return True
-    return _answer(hand, asset, to or "*").each_version
+    return _releasable(hand, asset, to or "*").each_version
 
 
 def _deliver_each(
@@ -272,7 +272,7 @@ def _deliver_each(
     rows: list[ReleaseEntry],
     records: Iterator[SignedRecord],
     out: Path | None,
-    did: str,
+    verb: str,
 ) -> None:
     """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
     from comity.node.client import ReleaseForm
@@ -289,13 +289,13 @@ def _deliver_each(
     problem = (
         _why_in_vain(hand, credential, rows[0]["asset"], lacking) if lacking == before and not out else ""
     )
-    done += [hand.deliver(each, None) for each in (() if problem else records)]
-    ids, missing = [each["record"] for each in done], [each.message for each in lacking if did == "Approved"]
+    done += [hand.deliver(record, None) for record in (() if problem else records)]
+    ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
     lines = [
-        f"{did} {in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{did} {len(ids):,} copies."
+        f"{verb} {in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{verb} {len(ids):,} copies."
     ]
-    lines += [f"  still missing: {each}" for each in missing] or [f"  {until_copied(rows[0]['asset'])}"] * (
-        did == "Approved"
+    lines += [f"  still missing: {need}" for need in missing] or [f"  {until_copied(rows[0]['asset'])}"] * (
+        verb == "Approved"
     )
     value = done[0] | {"asset": rows[0]["asset"], "to": rows[0]["to"], "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
@@ -355,7 +355,7 @@ def list_releases(at: ListOptions) -> None:
         Console().print(f"{in_words(row)} is {row['state']}: {note}.")
 
 
-def _answer(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
+def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
     """Whether a copy of the newest version may be made.
 
     It has no causes if the node cannot say: another member made the asset, or nobody yet.
@@ -373,7 +373,7 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.hand import credential_body
 
-    classes = sorted({str(each.parameters["class"]) for each in lacking if "class" in each.parameters})
+    classes = sorted({str(need.parameters["class"]) for need in lacking if "class" in need.parameters})
     if not classes:
         return "the copy does not wait for this agreement"
     wanted = f"somebody who holds {' or '.join(classes)}"
@@ -382,9 +382,9 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
     body = credential_body(hand.credential(credential))
     if "approve" not in body.actions:
         return f"the credential of {body.subject} does not allow approvals: issue one with --action approve"
-    if body.subject_kind != "person" and any("for each version" in each.message for each in lacking):
+    if body.subject_kind != "person" and any("for each version" in need.message for need in lacking):
         return f"only a person can approve a version, and {body.subject} is not one"
-    if not any(pattern_matches(each, asset) for each in body.assets):
+    if not any(pattern_matches(pattern, asset) for pattern in body.assets):
         return f"the credential of {body.subject} does not cover {asset}"
     return (
         f"{wanted} has to agree, but the credential of {body.subject} has another class, environment or purpose, or"

@@ -44,22 +44,22 @@ def show_result(
     if (key is None) != (not credential):
         raise ConfigError("--key and --credential go together: give both to see the rows")
     hand, out = at.hand().holding(credential), Console()
-    said = hand.reader().result(name)
+    kept = hand.reader().result(name)
     if not at.as_json:
-        say_facts(out, said["facts"])
-        out.print("", f"Version {said['version']}", f"Digest of the content: {said['digest']}")
+        say_facts(out, kept["facts"])
+        out.print("", f"Version {kept['version']}", f"Digest of the content: {kept['digest']}")
     parts = []
     if key is not None:
         author = hand.holder(key, hand.credential(credential))
         body = Observation(
-            NO_SALT, LOOKED, shown=bytes.fromhex(said["digest"]), parameters={"nonce": secrets.token_hex(16)}
+            NO_SALT, LOOKED, shown=bytes.fromhex(kept["digest"]), parameters={"nonce": secrets.token_hex(16)}
         )
         asked = author.write(
-            "observation", body, now(), subject=(bytes.fromhex(said["version"]),), outcome="observed"
+            "observation", body, now(), subject=(bytes.fromhex(kept["version"]),), outcome="observed"
         )
         parts = hand.operator().look(asked.encoded())
     if at.as_json:
-        sys.stdout.write(json_line(names_as_written(said) | {"parts": msgspec.to_builtins(parts)}) + "\n")
+        sys.stdout.write(json_line(names_as_written(kept) | {"parts": msgspec.to_builtins(parts)}) + "\n")
         return
     for part in parts:
         out.print("", part.title, *part.notes)
@@ -67,8 +67,8 @@ def show_result(
             table(out, list(map(_cell, part.columns)), (list(map(_cell, row)) for row in part.rows), "")
     if not parts:
         out.print(
-            f"The rows are not shown any more: {said['ended']}."
-            if said["ended"]
+            f"The rows are not shown any more: {kept['ended']}."
+            if kept["ended"]
             else "To see the rows, add --key and --credential."
         )
 

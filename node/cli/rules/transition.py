@@ -140,7 +140,7 @@ def withdraw_transition(
     taken = signed.header.subject[0].hex()
     with contextlib.suppress(NodeError):
         rows = hand.reader().transitions()
-        if any((each["transition"], each["state"]) == (taken, "revoked") for each in rows):
+        if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
             warnings.append(f"{short(taken)} was withdrawn before: nothing changes")
     warn(warnings, strict=False)
     sentence = f"{signed.header.member} withdraws {short(taken)}."
