@@ -115,11 +115,7 @@ def not_asked(step: str, error: NodeError) -> StepError:
 
 
 def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -> StepError:
-    """The error of a step that was refused, or was still deferred when the waiting ended.
-
-    Args:
-        advice: says how to run the step again, once its needs are met.
-    """
+    """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
     intent = answer.intent[:INTENT_SHOWN]
     if answer.outcome == "refuse":
         text = f"step {step} is refused: {listed(answer.causes)}" + (f" (intent {intent})" if intent else "")

@@ -114,11 +114,7 @@ class Course:
         return outputs.get((asset_spelled(asset), partition))
 
     def permitted(self, asset: str, partition: str) -> PermittedOutput:
-        """The permitted part of an output.
-
-        Raises:
-            StepRefused: the permit does not list it, or lists it as refused or deferred.
-        """
+        """The permitted part of an output. Raises `StepRefused` if the permit omits, refuses or defers the output."""
         output = self.listed(asset, partition)
         if output is None:
             raise StepRefused(
@@ -290,11 +286,7 @@ class Course:
         self._loaded = LoadedFiles() if self.code is not None else None
 
     def begun(self, output: PermittedOutput) -> BegunOutput:
-        """An output whose start was recorded before the work.
-
-        Raises:
-            StepRefused: there is none.
-        """
+        """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
         begun = self._begun.get((output.asset, output.partition))
         if begun is None:
             what = f"the work on {output.asset} {output.partition}".rstrip()
@@ -307,11 +299,7 @@ class Course:
         return code if self.answer.holds_sources else replace(code, sources=())
 
     def require_same_code(self) -> None:
-        """Check that the permitted code is the code that will run or, once the work has begun, the code that ran.
-
-        Raises:
-            UnwritableError: files of the code have changed.
-        """
+        """Raise `UnwritableError` unless the permitted code will run or, once the work has begun, has run."""
         if self.code is not None:
             require_unchanged(self._code_to_check(self.code), self._loaded)
 

@@ -72,11 +72,8 @@ def verified(
 def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVersion[C]:
     """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
 
-    Args:
-        key_of: None for a reader without a permit.
-
     Raises:
-        StepError: the reader gets no key.
+        StepError: the reader gets no key. A reader without a permit has no `key_of`.
         FileError: the file is cut or changed.
     """
     if version.sealed is None:

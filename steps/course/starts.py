@@ -215,11 +215,7 @@ class BegunOutput:
     """The heading and the key under which it is written; empty if it is not sealed."""
 
     def indexed(self, measured: MeasuredVersion) -> MeasuredVersion:
-        """Have the node keep the index of a version's subjects, if it has any. The record then names its digest.
-
-        Raises:
-            NodeError: the node does not keep it.
-        """
+        """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
         if measured.subjects is None or self.answer.way == "dry_run":
             return measured
         from comity.node.subjects.subject_client import send_index
@@ -256,11 +252,7 @@ class BegunOutput:
         return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
 
     def discard(self, measured: MeasuredVersion, cause: TermForm, *, passed: bool = False) -> str:
-        """Have the node record that a version is discarded, and why. Returns the id of the record.
-
-        Raises:
-            NodeError: it is not recorded.
-        """
+        """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
         form = DiscardForm(**self._shared_fields(measured), causes=[cause], passed=passed)
         return self.client.discard(form).actuation
 

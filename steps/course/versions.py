@@ -77,11 +77,7 @@ class NewVersion:
 
 
 def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
-    """Write versions of different slots where no reader looks.
-
-    Raises:
-        FileError: the disk refuses.
-    """
+    """Write versions of different slots where no reader looks. Raises `FileError`."""
     for version in versions:
         if version.output.start.put_back:
             # The newest version was rolled back. The new version must follow the version that is current again.
@@ -96,11 +92,7 @@ def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
 
 
 def read_back(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
-    """Read staged versions back, and check them against their permits and declarations. Sets `measured` or `problem`.
-
-    Raises:
-        FileError: the disk refuses.
-    """
+    """Check staged data against permits and declarations, and set `measured` or `problem`. Raises `FileError`."""
     with storage.together() as store:
         for version in versions:
             try:

@@ -45,7 +45,7 @@ class _Spark(Spark):
         return {name: kind for name, kind, _ in self.run(f"describe query select * from {rows} comity_rows")}
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
-        """Only counts that are texts are looked at."""
+        """The distinct values of a column of texts, such as counts that are stored as texts."""
         from comity.steps.tables.arrow import pa
 
         values = self.run(f"select distinct {self.quote(column)} from {rows} comity_rows")

@@ -234,7 +234,7 @@ def _drift_cause(change: str) -> TermForm:
 
 
 def _take_out_of_use(model: Model, permitted: PermittedOutput) -> str:
-    """Take a built relation that exceeds its permit out of use. Returns what has become of it."""
+    """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
     if not model.has_driver:
         place, rest = model.withhold((), ""), "No table has the model's name now"
     elif is_computed(permitted):

@@ -368,7 +368,6 @@ class Model:
         return str(copy)
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
-        """Remove the constraints of columns that have to have a value."""
         table = self.engine.found((relation.database, relation.schema, relation.identifier))
         strict = self.engine.required(table).intersection(names) if table else set[str]()
         if strict and self.dialect == "duckdb":
@@ -428,11 +427,7 @@ class ModelHolder(Protocol):
 
 
 def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
-    """Run dbt's own command line. It ends the process with dbt's exit status.
-
-    Raises:
-        ConfigError: dbt is missing, or this version of dbt lacks a name that is needed.
-    """
+    """Run dbt's own command line, which ends the process with dbt's exit status. Raises as `check_dbt`."""
     check_dbt()
     hold_models(holder)
     cli = import_module("dbt.cli.main").cli
@@ -442,11 +437,7 @@ def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
 
 
 def check_dbt() -> None:
-    """Check that dbt has every name that this module uses, with the parameters that it uses.
-
-    Raises:
-        ConfigError: something is missing, or has other parameters.
-    """
+    """Raise `ConfigError` unless the installed dbt has every name in `NEEDED`, with fitting parameters."""
     for module, uses in NEEDED.items():
         for use in uses:
             name, _, parameters = use.partition("(")
@@ -574,11 +565,7 @@ def _require_as_measured(holder: ModelHolder, manifest: Any) -> None:
 
 
 def _latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any]) -> str:
-    """The name of the view by which dbt 1.12 also shows the latest version of a model.
-
-    Raises:
-        DbtRuntimeError: it is the name of another model, whose table or view would be replaced.
-    """
+    """The name of dbt 1.12's view of a model's latest version. It is refused if it would replace another model."""
     name, node = str(original()), arguments["model"]
     for other in arguments["manifest"].nodes.values():
         if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:

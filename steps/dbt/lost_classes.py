@@ -46,15 +46,10 @@ def _cure(data_class: str) -> str:
 
 
 def require_classed_history(model: Model, permitted: PermittedOutput, lacking: Collection[str]) -> None:
-    """Check that older rows have no unclassed values in a column that is now withheld before it reaches the model.
+    """Raise `UnwritableError` if only older rows fill a column that is withheld upstream and has no class here.
 
-    A column keeps the classes of the version before. But the table may be older than its records.
-
-    Args:
-        lacking: the columns that this run has withheld from the models that this model is made from.
-
-    Raises:
-        UnwritableError: they have.
+    `lacking` has the columns that this run has withheld from the model's ancestors. A permit that lists columns passes.
+    A column keeps the classes of the version before, but the table may be older than its records.
     """
     if not lacking or permitted.columns or not model.adds_to_table():
         return

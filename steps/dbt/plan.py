@@ -46,7 +46,6 @@ class BuiltModel:
         columns: the permitted columns of the relation.
         columns_withheld: the columns that the model would have without its permit.
         rows_withheld: the rows that the obligations of the permit removed.
-        problem: why the model was refused.
         set_aside: the new name of an older table that had more than the permit allows. Its permitted part was kept.
         dataset: the place of the relation.
         keeps_rows: whether dbt has added to a table that existed.
@@ -80,11 +79,7 @@ def write_plan(path: Path, plan: Plan) -> None:
 
 
 def read_plan(path: Path) -> Plan:
-    """Read a plan, and remove its file if it has keys or lists.
-
-    Raises:
-        ConfigError: the file cannot be read, or is not a plan.
-    """
+    """Read a plan, or raise `ConfigError`. A file with keys or lists is removed."""
     try:
         plan = msgspec.json.decode(path.read_bytes(), type=Plan)
         if plan.values is not None:
@@ -103,11 +98,7 @@ class Results:
         self._built: dict[str, BuiltModel] = {}
 
     def so_far(self) -> dict[str, BuiltModel]:
-        """The results by dbt's unique ids. The last line of a model counts.
-
-        Raises:
-            ConfigError: the file cannot be read, or has other lines.
-        """
+        """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""
         try:
             with self.path.open("rb") as file:
                 file.seek(self._read)

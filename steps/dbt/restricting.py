@@ -135,12 +135,9 @@ def _value_codes(permitted: PermittedOutput) -> str:
 
 
 def require_anew(model: Model, permitted: PermittedOutput) -> None:
-    """Check that dbt builds a whole table from the query alone, if the permit changes values or counts persons.
+    """Raise `UnwritableError` if the permit changes values or counts persons, unless dbt builds the table anew.
 
-    Nobody can tell whether older rows meet today's permit.
-
-    Raises:
-        UnwritableError: it does not.
+    Nobody can tell whether older rows meet today's permit. The query may use neither its own table nor a `sql_header`.
     """
     if not is_computed(permitted):
         return
@@ -160,11 +157,7 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
 
 
 def _require_whole(model: Model, permitted: PermittedOutput) -> None:
-    """Check that a permit withholds nothing of a model without a query.
-
-    Raises:
-        UnwritableError: it does, or this cannot be known before the model is built.
-    """
+    """Refuse a seed or Python model, unless its columns are known and all allowed, and the permit has no obligation."""
     names = model.columns_before()
     may_be_whole = names and not permitted.obligations
     if may_be_whole and len(allowed_names(names, permitted, model.engine.folded)) == len(names):

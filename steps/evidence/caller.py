@@ -71,11 +71,7 @@ def _changed_after_loading(file: str) -> ConfigError:
 
 
 def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasurement:
-    """Measure the code of a step in a process that may run many. Code without a file counts by its byte code.
-
-    Raises:
-        ConfigError: as `measure_caller`.
-    """
+    """As `measure_caller`, in a process that may run many steps. Code without a file counts by its byte code."""
     names: Mapping[str, object] = caller.f_globals
     file = names.get("__file__")
     has_text = Path(file).is_file() if isinstance(file, str) else isinstance(names.get(CELLS), list)

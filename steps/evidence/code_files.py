@@ -64,11 +64,7 @@ def until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
 def code_files(
     root: Path, in_use: Collection[str], suffixes: tuple[str, ...] = (PYTHON_SUFFIX,)
 ) -> dict[str, Path]:
-    """The files of code below a folder, by their path from there.
-
-    Args:
-        in_use: paths from `root` of files that are known to be code. Their folders are never taken for data.
-    """
+    """The code below `root`, by relative path. A folder with a path of `in_use` is never taken for data."""
     files: dict[str, Path] = {}
     _walk(root, "", in_use, files, suffixes, in_dbt=False)
     return files

@@ -47,11 +47,7 @@ class Device(Protocol):
 
 
 def device_of(text: str, certificate: str = "") -> Device:
-    """Return the device that a value of COMITY_ATTESTER names, without opening it.
-
-    Args:
-        certificate: the file of a TPM's endorsement certificate, if the TPM does not hold it.
-    """
+    """The device that COMITY_ATTESTER names, unopened. `certificate` is the file of `COMITY_TPM_CERTIFICATE`."""
     kind, colon, place = text.strip().partition(":")
     if kind == "tpm2" and (place or not colon):
         return Tpm(Path(place or "/dev/tpmrm0"), certificate_file=Path(certificate) if certificate else None)

@@ -56,11 +56,7 @@ class LoadedFiles:
         self._digests = {path: digest for path in others if (digest := digest_of(path))}
 
     def changed(self) -> str:
-        """A loaded file that was changed or removed since the beginning; empty if there is none.
-
-        Raises:
-            ConfigError: the distributions cannot be measured.
-        """
+        """A loaded file that was changed or removed since the beginning, or "". Raises as `measure_distributions`."""
         if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
             self._found, self._looked_at = min(self._changed(), default=""), time.monotonic()
         return self._found
@@ -76,11 +72,7 @@ class LoadedFiles:
 
 
 def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None:
-    """Check that the measured code is the code that will run or, with `loaded`, the code that has run.
-
-    Raises:
-        UnwritableError: `context_drifted`.
-    """
+    """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
     try:
         if changed := code.changed(ran=loaded is not None):
             raise ConfigError(f"{changed} was changed after the definitions were loaded from {code.root}")

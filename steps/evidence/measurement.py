@@ -122,11 +122,7 @@ class CodeMeasurement:
     def changed(self, *, ran: bool = False) -> str:
         """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
 
-        Args:
-            ran: whether to look only for a file that may have run since the measurement.
-
-        Raises:
-            ConfigError: as `measure_code`.
+        With `ran`, only files count that may have run since the measurement. Raises as `measure_code`.
         """
         words, loaded = set(self._words), _loaded(self.root, None)
         now = _mentioned(self.root, code_files(self.root, loaded.union(self._later)), self._loaded, words)
@@ -347,11 +343,7 @@ def own_distributions() -> DistributionsMeasurement:
 
 
 def pass_on_distributions() -> None:
-    """Measure the distributions, and leave the result in the environment for `take_over_distributions`.
-
-    Raises:
-        ConfigError: as `measure_distributions`.
-    """
+    """Measure as `measure_distributions`, and leave the result in the environment for `take_over_distributions`."""
     if not own_distributions.cache_info().currsize:
         at_ns, records = time.time_ns() - COARSE_NS, _state_of_records()
         measured = own_distributions()
@@ -359,7 +351,7 @@ def pass_on_distributions() -> None:
 
 
 def take_over_distributions() -> None:
-    """In the process of one step: use the measurement of the run's process, unless something speaks against it."""
+    """In a step's process: reuse the run's measurement if it is recent, and no RECORD or loaded file was touched."""
     with contextlib.suppress(ValueError):
         records, at_ns, digest, count = os.environ.get(MEASURED_VARIABLE, "").split()
         since_ns = int(at_ns)
@@ -425,11 +417,7 @@ def _lock_of(root: Path) -> str:
 
 
 def _image_digest() -> str:
-    """The digest of the container image that the operator names; empty if there is none.
-
-    Raises:
-        ConfigError: the variable holds no digest.
-    """
+    """The digest of the container image that the operator or Dagster names, or "". The operator must name a digest."""
     named = os.environ.get(IMAGE_VARIABLE, "").strip()
     match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
     if named and match is None:

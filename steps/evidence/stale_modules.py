@@ -29,8 +29,7 @@ _READING_METHODS: Final = frozenset({"copy", "get", "index", "items", "keys", "v
 def is_stale(names: Mapping[str, object], *, if_in_doubt: bool) -> bool:
     """Whether the module with these global names was loaded from another text than its file has.
 
-    Args:
-        if_in_doubt: the answer for a difference that may have another cause, such as a tool that rewrites code.
+    A difference that may have another cause, such as a tool that rewrites code, gives `if_in_doubt`.
     """
     if not if_in_doubt and type(names.get("__loader__")) is not SourceFileLoader:
         return False

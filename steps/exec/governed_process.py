@@ -306,12 +306,7 @@ class _Process:
         self.say(f"intent {answer.intent[:16]} waits for {needs}")
 
     def _all_permitted(self, course: Course) -> dict[str, PermittedOutput]:
-        """The permitted part of each output, by its name in the plan.
-
-        Raises:
-            StepRefused: one of them may not be made.
-            UnwritableError: one of them could not be held to its permit.
-        """
+        """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
         permitted = dict(zip(self.plan.outputs, course.all_permitted(), strict=False))
         for name, output in permitted.items():
             if self.plan.outputs[name].format == "file":
@@ -323,11 +318,7 @@ class _Process:
     def _copy_inputs(
         self, folder: Callable[[bool], Path], course: Course, report: ProcessReport
     ) -> dict[str, str]:
-        """Verify the inputs, and copy them for the process. Returns the environment variables with their paths.
-
-        Args:
-            folder: gives the work folder for sealed data, or the one for other data.
-        """
+        """Verify the inputs, and copy each into `folder(is_sealed)`. Returns the variables with their paths."""
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
             store = self.plan.store(planned)
@@ -385,11 +376,7 @@ class _Output:
         course.compare(self.planned.asset, written, self.store.described)
 
     def put_plain(self, report: MadeOutput) -> None:
-        """Put an output in place that no policy covers. It gets no record.
-
-        Raises:
-            FileError: a process may still write it, or the disk refuses.
-        """
+        """Put an ungoverned output in place, without a record. Raises `FileError`, also if it may be unfinished."""
         self._require_finished()
         file = read_file(self.place)
         if file is None:
@@ -399,11 +386,7 @@ class _Output:
         report.became = "ungoverned"
 
     def settle(self, course: Course, report: MadeOutput) -> None:
-        """Take an output through the rest of the course, and say in `report` what became of it, also after an error.
-
-        Raises:
-            FileError: the disk refuses.
-        """
+        """Check, record and promote an output. `report` says what became of it, also after a `FileError`."""
         permitted = course.permitted(self.planned.asset, self.planned.partition)
         if not (self.left or os.path.lexists(self.place)):
             report.causes.append(self._not_written(permitted.asset))
@@ -439,11 +422,6 @@ class _Output:
                 report.changes = _change_sentences(kept, permitted, self.planned)
 
     def _require_finished(self) -> None:
-        """Check that no process of the command can still write.
-
-        Raises:
-            FileError: one can.
-        """
         if self.left:
             raise FileError(
                 f"{self.planned.asset} may be unfinished: processes that the command has started outlast it; have the"
@@ -524,7 +502,6 @@ def _left_out(names: list[str]) -> str:
 
 
 def _variable_of(name: str) -> str:
-    """The environment variable that tells a command where to write an output."""
     return f"COMITY_OUTPUT_{name.upper()}"
 
 

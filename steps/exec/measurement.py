@@ -39,11 +39,7 @@ class ProcessMeasurement:
 
 
 def program_of(command: Sequence[str]) -> Path:
-    """The file that a command starts.
-
-    Raises:
-        ConfigError: there is no such program.
-    """
+    """The file that a command starts. Raises `ConfigError` if there is none."""
     program = shutil.which(command[0])
     if program is None:
         raise ConfigError(f"{command[0]}: there is no such program, or it may not be run")
@@ -51,11 +47,7 @@ def program_of(command: Sequence[str]) -> Path:
 
 
 def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
-    """Measure a command and the files that are named as its code; folders stand for all files below.
-
-    Raises:
-        ConfigError: a file cannot be read, or there are more files or bytes than a program has.
-    """
+    """Measure a command and the files and folders that are named as its code. Raises as `hashed_files`."""
     paths = (path for name in names for path in _files(folder / name))
     listed = hashed_files(paths, folder, f"the code ({', '.join(names)})", "name the files that are code")
     words = [word.encode("utf-8", "surrogateescape") for word in command]
@@ -67,11 +59,7 @@ def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) 
 
 
 def command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -> list[dict[str, str]]:
-    """The lists of the source that reviews name: the digest of a command's words, and the files of its code.
-
-    Raises:
-        ConfigError: a file cannot be read.
-    """
+    """The lists that reviews name: the digest of a command's words, and the files of its code. Raises `ConfigError`."""
     words = sha256(encode([word.encode("utf-8", "surrogateescape") for word in command]))
     try:
         paths = (path for name in names for path in _files(folder / name))
@@ -92,11 +80,7 @@ def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, st
 
 
 def reviewed_source(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
-    """The lists of a command, for a reviewer.
-
-    Raises:
-        ConfigError: the intent file names no code, or a file cannot be read.
-    """
+    """As `command_source`, for a reviewer. An intent file that names no code raises `ConfigError`."""
     try:
         names = msgspec.convert(tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str])
     except (OSError, ValueError) as exc:
@@ -118,11 +102,7 @@ def is_this_python(program: Path) -> bool:
 
 
 def _files(path: Path) -> Iterator[Path]:
-    """The file with this name, or all regular files in this folder. Hidden folders and caches are skipped.
-
-    Raises:
-        ConfigError: there is no such file.
-    """
+    """The file with this name, or all regular files below this folder, without hidden folders and caches."""
     if path.is_file():
         yield path
         return

@@ -126,11 +126,7 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.media_type or (MEDIA_TYPES[form] if form is not None else "")
 
     def written(self, path: Path) -> WrittenFile:
-        """The file that the command has written, with its settings.
-
-        Raises:
-            ConfigError: a setting has no meaning.
-        """
+        """The file that the command has written, with its CSV settings. An invalid setting raises `ConfigError`."""
         return WrittenFile(
             path,
             separator=self.separator,
@@ -194,11 +190,7 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_plan(document: TomlDocument) -> ProcessPlan:
-    """Read a plan from an intent file, whose values include those of the command line.
-
-    Raises:
-        ConfigError: the plan is wrong. The message names file, line and key.
-    """
+    """Read an intent file that includes the command line's values. A `ConfigError` names file, line and key."""
     plan = document.convert(ProcessPlan, _WANTED)
     for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
         for name, entry in files.items():
@@ -231,7 +223,6 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
 
 
 def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: str) -> None:
-    """Check the settings that say how to read a CSV file."""
     try:
         has_settings = output.written(Path()) != WrittenFile(Path())
     except ConfigError as exc:

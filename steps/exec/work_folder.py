@@ -32,11 +32,7 @@ _READ_ONLY: Final = 0o400
 
 
 def laid(folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None = None) -> Path:
-    """Make the folder for one of the `inputs` or `outputs`, and return the path of its file. An input is copied there.
-
-    Raises:
-        FileError: the disk refuses.
-    """
+    """Make the folder of an input or output, copy an input there, and return the file's path. Raises `FileError`."""
     path = folder / kind / name / file.name
     try:
         path.parent.mkdir(PRIVATE.folder, parents=True)

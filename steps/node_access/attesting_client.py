@@ -44,11 +44,7 @@ class DeviceFailedError(NodeError):
 
 
 def own_device() -> Device | None:
-    """The device that the environment names.
-
-    Raises:
-        ConfigError: the variable names no kind of device.
-    """
+    """The device that `COMITY_ATTESTER` names. An unknown kind raises `ConfigError`."""
     named = os.environ.get(ATTESTER_VARIABLE, "").strip()
     if named in ("", "software"):
         return None

@@ -59,15 +59,12 @@ class GovernedAssets:
         )
 
     def concerns(self, outputs: Iterable[str], origins: Iterable[str]) -> bool:
-        """Whether policy is enforced for a step, by what it makes and everything that this comes from.
-
-        A step runs as before if all that it makes is under observation, whatever it reads.
-        """
+        """Whether policy is enforced for an output or an origin of a step. Never, if all outputs are in audit mode."""
         assets = set(outputs)
         return not self.observes(assets) and self.name(assets.union(origins))
 
     def observes(self, outputs: Iterable[str]) -> bool:
-        """Whether everything that a step makes is under observation."""
+        """Whether a step has outputs, and all of them are in audit mode."""
         assets = {asset_spelled(asset) for asset in outputs}
         return bool(assets) and all(map(self._observes, assets))
 

@@ -55,10 +55,7 @@ def node_place(home: Path | str | None = None) -> NodePlace | None:
 
 
 def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> NodePlace | None:
-    """The node of a project: the one that is named, or a local node. None if somebody may have meant another node.
-
-    Args:
-        code: the folder of the project's code.
+    """The node of the project in the folder `code`: a named node, or a local one. None if another node may be meant.
 
     Raises:
         ConfigError: as `node_place`, or the home is no place on this machine.

@@ -30,14 +30,9 @@ PAUSE_S: Final = 0.5
 
 
 class PatientClient(AttestingClient):
-    """A client with the address and token of another one, which waits for the node.
+    """A client with the address and token of another one. It waits at most `wait_s` for an unreachable node.
 
-    Args:
-        client: gives the address and the token.
-        wait_s: longest wait for a node that is not running or cannot be reached, in seconds.
-        clock: a monotonic clock, in seconds.
-        pause: sleeps for so many seconds.
-        say: is told of warnings, and once that a worker waits for the node before the work has begun.
+    `say` is told of warnings, and once that a worker waits for the node before the work has begun.
     """
 
     def __init__(
@@ -94,11 +89,7 @@ class PatientClient(AttestingClient):
                 return answer
 
     def _wait(self, missed: NodeError) -> None:
-        """Pause before the node is asked again.
-
-        Raises:
-            NodeError: the error again, if nobody waits yet or the time is up. Later requests do not wait again.
-        """
+        """Pause before a retry. Raise `missed` if this client does not wait yet, or the outage has lasted `wait_s`."""
         if self._say is None and not self.is_worker:
             raise missed
         now = self.clock()

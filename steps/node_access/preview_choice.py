@@ -54,11 +54,7 @@ def preview_of(environment: Mapping[str, str]) -> str:
 
 
 def require_filled(environment: Mapping[str, str], variable: str, unset: str) -> None:
-    """Check that a variable is not set to an empty value. `unset` says why somebody would remove the variable.
-
-    Raises:
-        ConfigError: it is empty.
-    """
+    """Raise `ConfigError` if a variable is set and empty. `unset` says why somebody would remove the variable."""
     if environment.get(variable) == "":
         raise ConfigError(f"{variable} is set, and is empty: give it its value, or unset it {unset}")
 

@@ -85,11 +85,7 @@ class _TicketFile:
 
 
 def encoded_ticket(ticket: bytes) -> str:
-    """A ticket in the encoding of the node's API.
-
-    Raises:
-        ConfigError: it is empty or too long.
-    """
+    """A ticket in the encoding of the node's API. An empty or oversized ticket raises `ConfigError`."""
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
         raise ConfigError(f"a launch ticket has 1 to {TICKET_BYTES_MAX} bytes, not {len(ticket)}")
     return base64.b64encode(ticket).decode("ascii")

@@ -108,11 +108,7 @@ def with_persons(table: Table, obligations: Iterable[CountObligation]) -> Table:
 
 
 def persons(distinct: Any, column: str) -> Any:
-    """An array with the plain spelling of each id, as lists compare it. A missing or empty id is no person.
-
-    Raises:
-        UnwritableError: `obligation_column_invalid`.
-    """
+    """The plain spelling of each id, as lists compare it. A missing or empty id is no person. Raises as `texts_in`."""
     texts = _canonical(distinct, Change(MIN_GROUP_ROWS, column))
     return pa.array([plain_spelling((text or b"").decode()) or None for text in texts], pa.string())
 
@@ -286,11 +282,7 @@ def has_pseudonyms(column: Any) -> bool:
 
 @shows_no_value
 def texts_in(column: Any, change: Change) -> set[bytes]:
-    """The canonical texts of the values of a column, without the missing value.
-
-    Raises:
-        UnwritableError: `obligation_column_invalid`.
-    """
+    """The canonical texts of a column, without the missing value. A value that is no id raises `UnwritableError`."""
     texts: set[bytes] = set()
 
     def collect(distinct: Any) -> Any:

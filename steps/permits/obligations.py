@@ -197,22 +197,14 @@ def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[C
 
 
 def require_known(obligations: Iterable[TermForm]) -> None:
-    """Check that this version can meet the obligations of a permit.
-
-    Raises:
-        UnwritableError: `obligation_unknown`, `obligation_invalid`.
-    """
+    """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
     terms = list(obligations)
     all_obliged(terms)
     changes_in(terms)
 
 
 def all_obliged(terms: Iterable[TermForm]) -> list[CountObligation]:
-    """The obligations of a permit about groups and counts. For the same columns, the largest number counts.
-
-    Raises:
-        UnwritableError: `obligation_unknown`, `obligation_invalid`.
-    """
+    """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
     return strictest(_parse_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
 

@@ -191,11 +191,7 @@ def _in_class(table: Any, value: object) -> Any:
 
 @shows_no_value
 def arranged(value: Any, sources: Mapping[str, str | None]) -> Any:
-    """A table with other names and another order of columns.
-
-    Args:
-        sources: by new column, its name in the table; None for a column without values.
-    """
+    """A table with the keys of `sources` as columns. Each takes the old column that it names, or nulls for None."""
     if is_relation(value):
         return value.project(
             ", ".join(

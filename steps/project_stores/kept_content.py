@@ -164,11 +164,7 @@ def shaped(
 
 
 def file_content(path: AnyPath) -> MeasuredVersion:
-    """The content of a file, or of a folder with all files below it.
-
-    Raises:
-        OSError: a file cannot be read.
-    """
+    """The content of a file, or of a folder with all files below it. Raises `OSError`."""
     files: dict[str, list[Any]] = {}
     begins = b""
     for name, file_path in files_below(path):

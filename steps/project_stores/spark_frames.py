@@ -32,12 +32,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PermittedFrame:
-    """The permitted part of a frame.
-
-    Attributes:
-        rows: the number of its rows; None unless they are materialized.
-        distinct: as in `ValueSummary`.
-    """
+    """The permitted part of a frame. `rows` is None unless it is materialized; `distinct` is as in `ValueSummary`."""
 
     frame: Any
     restricted: RestrictedTable
@@ -147,7 +142,7 @@ def _without_labels(frame: Any) -> Any:
 
 
 def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
-    """As `same_kind.arranged`. A column without values gets the type that it has in the whole frame."""
+    """As `original_types.arranged`. A column without values gets the type that it has in the whole frame."""
     quote, types = Spark(None).quote, {name.lower(): kind for name, kind in whole.dtypes}
     return frame.selectExpr(
         *(

@@ -61,7 +61,6 @@ def narrowed(
 
     Args:
         table_kept: gives the table that the store has, if new rows must fit it. It gets the withheld columns.
-        had_data: as in `ValueSummary`.
 
     Raises:
         UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
@@ -193,11 +192,7 @@ def placed_content(
 
 
 def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: bool) -> None:
-    """Check the declared place of an output whose function also returns a value.
-
-    Raises:
-        UnwritableError: as `placed_content`.
-    """
+    """Check the declared place of an output whose function also returns a value. Refuses as `placed_content`."""
     try:
         if held.place is not None:
             placed_content(held.place, held, summary, must_see=must_see)
@@ -211,11 +206,7 @@ def require_placed(held: OutputUnderPermit, summary: ValueSummary, *, must_see: 
 def within_permit(
     measurement: MeasuredVersion, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary
 ) -> MeasuredVersion:
-    """The content with the rows and the permitted columns of a table.
-
-    Raises:
-        UnwritableError: the table has more than the permit allows.
-    """
+    """The content with a stored table's rows and permitted columns. Data beyond the permit raise `UnwritableError`."""
     if seen.frame is None:
         return _within_permit(measurement, _Stored(seen, held, summary))
     if is_in_engine(measurement.media_type) and measurement.bound_by == "table":

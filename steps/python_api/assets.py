@@ -153,11 +153,7 @@ class Asset:
 
 
 def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
-    """The assets that `inputs` or `outputs` names.
-
-    Raises:
-        ConfigError: one is wrong, or is named twice.
-    """
+    """The assets that `inputs` or `outputs` names. An invalid or repeated asset raises `ConfigError`."""
     if isinstance(entries, Mapping):
         raise ConfigError(f"{option} is a list: give an asset its place with comity.Asset(name, file=...)")
     listed = [entries] if isinstance(entries, (Asset, str)) else entries
