@@ -74,7 +74,7 @@ class _Records:
         """A member's version for the question, and its intent."""
         question = self.question
         asset = asset_of(member, kind, question.body.table, self.bundle.coalition, question.id)
-        versions = [made for made in self.targets(Actuation) if made.body.asset == asset]
+        versions = [target for target in self.targets(Actuation) if target.body.asset == asset]
         _require(len(versions) == 1, f"the proof does not have exactly one version of {asset}")
         intent = self.get(versions[0].body.intent, Intent).body
         _require(versions[0].header.outcome == "promoted", f"{asset} was discarded")
@@ -82,13 +82,13 @@ class _Records:
         _require(intent.purpose == question.body.purpose, f"{asset} was permitted for another purpose")
         return versions[0], intent
 
-    def terms_for(self, made: Actuation) -> Terms:
+    def terms_for(self, version: Actuation) -> Terms:
         """The terms of the question, which were in force when a version was permitted."""
-        epoch = self.get(self.get(made.permit, Permit).body.epoch, Epoch).body
+        epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
         named = [terms for terms in tables if terms_digest(terms) == self.question.body.terms]
-        _require(named, f"the terms of the question were not in force for {made.asset}")
+        _require(named, f"the terms of the question were not in force for {version.asset}")
         return named[0]
 
 
@@ -102,8 +102,8 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     report = verify_bundle(proof.bundle, roots, engines)
     records = _Records(proof.bundle)
     question = records.question
-    made, intent = records.version(question.member, POOLED)
-    terms = records.terms_for(made.body)
+    version, intent = records.version(question.member, POOLED)
+    terms = records.terms_for(version.body)
     _require(
         intent.credential == question.body.credential, "the answers were pooled under another credential"
     )
@@ -113,19 +113,20 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     _require({*proof.answers, *proof.missing} <= {*question.body.sites}, "it names a site that was not asked")
     _require(proof.answers.keys().isdisjoint(proof.missing), "a site is missing, and has answered")
     inputs = {records.version(site, ANSWERS)[0].id for site in proof.answers}
-    _require(inputs == set(made.body.inputs), "the pooled version was made from other answers")
-    answers = {site: _answer(records, site, file) for site, file in proof.answers.items()}
+    _require(inputs == set(version.body.inputs), "the pooled version was made from other answers")
+    answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
     pooled = pool_answers(terms, answers, proof.missing)
-    again = FiguresFile(msgspec.json.encode(pooled), proof.salt)
+    figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
     _require(
-        again.digest == made.body.content.digest, "the answers give other figures than the asker has recorded"
+        figures.digest == version.body.content.digest,
+        "the answers give other figures than the asker has recorded",
     )
-    return PooledReport(report, question, terms, made.id, pooled)
+    return PooledReport(report, question, terms, version.id, pooled)
 
 
-def _answer(records: _Records, site: str, file: FiguresFile) -> Answer:
+def _verified_answer(records: _Records, site: str, file: FiguresFile) -> Answer:
     question = records.question
-    made, intent = records.version(site, ANSWERS)
+    version, intent = records.version(site, ANSWERS)
     offer = records.get(offer_named(intent.code.revision), Offer)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
@@ -133,9 +134,9 @@ def _answer(records: _Records, site: str, file: FiguresFile) -> Answer:
     _require(question.member in (offer.body.askers or (question.member,)), f"{site} has offered it to others")
     _require(not file.is_sealed, f"the answer of {site} is sealed")
     _require(
-        file.digest == made.body.content.digest, f"the answer of {site} is not the one that it has signed"
+        file.digest == version.body.content.digest, f"the answer of {site} is not the one that it has signed"
     )
     answer = decode_answer_file(file.content)
-    least = max(records.terms_for(made.body).least_group, offer.body.least_group)
+    least = max(records.terms_for(version.body).least_group, offer.body.least_group)
     _require(answer.least_group >= least, f"the answer of {site} has a smaller least group than was agreed")
     return answer

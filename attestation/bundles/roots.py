@@ -71,9 +71,9 @@ def require_fingerprint(given: str, roots: Roots, source: str = "roots.toml") ->
             f"{given[: 2 * FINGERPRINT_DIGITS]!r} is not a fingerprint: give its {FINGERPRINT_DIGITS} hex digits, or "
             f"at least the first {FINGERPRINT_DIGITS_MIN}"
         )
-    found = fingerprint(roots).hex()
-    if not found.startswith(digits):
-        raise VerificationError("roots_other", f"{source}: its fingerprint is {found}, not the given one")
+    actual = fingerprint(roots).hex()
+    if not actual.startswith(digits):
+        raise VerificationError("roots_other", f"{source}: its fingerprint is {actual}, not the given one")
 
 
 def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:

@@ -48,7 +48,7 @@ def _base64(text: str) -> bytes:
 def _attestation_key(runtime: bytes) -> RsaKey:
     try:
         keys = msgspec.json.decode(_shallow(runtime))["keys"]
-        (key,) = (each for each in keys if each["kid"] == "HCLAkPub")
+        (key,) = (entry for entry in keys if entry["kid"] == "HCLAkPub")
         return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
         raise UnsoundError("form", "The runtime data does not have exactly one RSA key HCLAkPub.") from None
@@ -85,7 +85,7 @@ def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     _, report, _, runtime = hcl.take(32), hcl.take(1184), hcl.take(16), hcl.take(hcl.little(4))
     # The header names the hash, but nobody signs the header.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
-    digest = next((each for each in digests if report.startswith(each, 0x50)), digests[0])
+    digest = next((hashed for hashed in digests if report.startswith(hashed, 0x50)), digests[0])
     snp.verify_report(report, (vcek, *quoted.certificates), digest, given, verdict)
     if any(report[0x30:0x34]):
         raise UnsoundError(

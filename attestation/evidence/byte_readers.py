@@ -63,14 +63,14 @@ def item_at(data: bytes, at: int = 0) -> Item:
 
 def items(data: bytes, *tags: int) -> list[Item]:
     """Split `data` into values. If tags are given, the values have exactly these."""
-    found: list[Item] = []
+    values: list[Item] = []
     at = 0
     while at < len(data):
-        found.append(item := item_at(data, at))
+        values.append(item := item_at(data, at))
         at += len(item.whole)
-    if tags and [item.tag for item in found] != [*tags]:
+    if tags and [item.tag for item in values] != [*tags]:
         raise UnsoundError("form", "A value in a certificate has an unexpected type.")
-    return found
+    return values
 
 
 def inside(data: bytes, tag: int = SEQUENCE) -> bytes:

@@ -168,8 +168,8 @@ def read_der(data: bytes) -> Iterator[Certificate | RevocationList]:
     at = 0
     with suppress(*_UNREADABLE):
         while at < len(data):
-            yield (found := _signed(item_at(data, at).whole))
-            at += len(found.der)
+            yield (document := _signed(item_at(data, at).whole))
+            at += len(document.der)
 
 
 @lru_cache(maxsize=256)
@@ -178,24 +178,24 @@ def read_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
 
     PEM may have text around it, be in UTF-16, or be percent-encoded as in the headers of Intel's service.
     """
-    found = list(read_der(data))
-    if not found:
+    documents = list(read_der(data))
+    if not documents:
         text = _PERCENT.sub(lambda code: binascii.a2b_hex(code[1]), data.replace(b"\0", b""))
         for block in _PEM.findall(text):
             with suppress(binascii.Error):
-                found += read_der(binascii.a2b_base64(block + b"=="))
-    return tuple(found)
+                documents += read_der(binascii.a2b_base64(block + b"=="))
+    return tuple(documents)
 
 
 def certificates_in(data: bytes) -> list[Certificate]:
-    return [found for found in read_file(data) if isinstance(found, Certificate)]
+    return [document for document in read_file(data) if isinstance(document, Certificate)]
 
 
 class CertificatePool:
     """The certificates and revocation lists of some files: each once, in an order that ignores that of the files."""
 
     def __init__(self, files: Iterable[bytes], more: Iterable[SignedX509] = ()) -> None:
-        unique = {found.der: found for read in (*map(read_file, files), more) for found in read}
+        unique = {document.der: document for read in (*map(read_file, files), more) for document in read}
         ordered = [unique[der] for der in sorted(unique)]
-        self.certificates = [found for found in ordered if isinstance(found, Certificate)]
-        self.lists = [found for found in ordered if isinstance(found, RevocationList)]
+        self.certificates = [document for document in ordered if isinstance(document, Certificate)]
+        self.lists = [document for document in ordered if isinstance(document, RevocationList)]

@@ -78,29 +78,34 @@ class ChainSearch:
         for path in self._paths(leaf, 0, gaps):
             try:
                 return Chain(
-                    path, tuple(one for one, issuer in pairwise(path) if not self._listed(one, issuer))
+                    path,
+                    tuple(
+                        child for child, issuer in pairwise(path) if not self._check_validity(child, issuer)
+                    ),
                 )
             except UnsoundError as failure:
                 failures.append(failure)
         raise failures[0] if failures else UnsoundError("chain", gaps[0])
 
-    def _same(self, name: bytes, other: bytes) -> bool:
+    def _same_name(self, name: bytes, other: bytes) -> bool:
         return name == other or (self.is_fourth and name_text(name) == name_text(other))
 
-    def _signed(self, signed: SignedX509, issuer: Certificate) -> bool:
+    def _is_signed(self, signed: SignedX509, issuer: Certificate) -> bool:
         if (pair := (signed.der, issuer.key)) not in self._checked:
             self.step()
             self._checked[pair] = signed.signed_by(issuer.key)
         return self._checked[pair]
 
-    def _paths(self, one: Certificate, below: int, gaps: list[str]) -> Iterator[tuple[Certificate, ...]]:
+    def _paths(self, child: Certificate, below: int, gaps: list[str]) -> Iterator[tuple[Certificate, ...]]:
         """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
         most = AUTHORITIES_MAX if self.is_fourth else AUTHORITIES_MAX_OF_THE_THIRD
-        for issuer in [each for each in self.pool.certificates if self._same(each.subject, one.issuer)]:
+        for issuer in [
+            other for other in self.pool.certificates if self._same_name(other.subject, child.issuer)
+        ]:
             self.step()
             if issuer.key_digest in self.roots:
                 above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
-            elif self._same(issuer.issuer, issuer.subject):
+            elif self._same_name(issuer.issuer, issuer.subject):
                 gaps.append(
                     f"The root {named(issuer.subject)} is not trusted: key {issuer.key_digest.hex()}."
                 )
@@ -113,27 +118,29 @@ class ChainSearch:
             elif issuer.may_issue(below):
                 above = self._paths(issuer, below + 1, gaps)
             else:
-                gaps.append(f"{named(issuer.subject)} may not issue the certificate {named(one.subject)}.")
+                gaps.append(f"{named(issuer.subject)} may not issue the certificate {named(child.subject)}.")
                 continue
             for path in above:
-                if not self._signed(one, issuer):
-                    gaps.append(f"The certificate {named(one.subject)} is not signed by {named(one.issuer)}.")
+                if not self._is_signed(child, issuer):
+                    gaps.append(
+                        f"The certificate {named(child.subject)} is not signed by {named(child.issuer)}."
+                    )
                     break
-                yield (one, *path)
+                yield (child, *path)
         if not gaps and any(
-            name_text(each.subject) == name_text(one.issuer) for each in self.pool.certificates
+            name_text(other.subject) == name_text(child.issuer) for other in self.pool.certificates
         ):
-            gaps.append(f"{named(one.issuer)} is spelled in two ways in the certificates. {_UPGRADE}")
+            gaps.append(f"{named(child.issuer)} is spelled in two ways in the certificates. {_UPGRADE}")
         gaps.append(
-            f"The certificate of the issuer {named(one.issuer)} is missing. Add it as an endorsement."
+            f"The certificate of the issuer {named(child.issuer)} is missing. Add it as an endorsement."
         )
 
-    def _listed(self, one: Certificate, issuer: Certificate) -> bool:
+    def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
         """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
-        lists = [each for each in self.pool.lists if self._same(each.issuer, one.issuer)]
-        if any(one.serial in each.serials and self._signed(each, issuer) for each in lists):
-            raise UnsoundError("revocation", f"The certificate {named(one.subject)} is revoked.")
-        if not one.valid_at(self.t):
-            period = f"from {day(one.not_before)} to {day(one.not_after)}"
-            raise UnsoundError("chain", f"The certificate {named(one.subject)} is valid only {period}.")
-        return any(each.valid_at(self.t) and self._signed(each, issuer) for each in lists)
+        lists = [crl for crl in self.pool.lists if self._same_name(crl.issuer, child.issuer)]
+        if any(child.serial in crl.serials and self._is_signed(crl, issuer) for crl in lists):
+            raise UnsoundError("revocation", f"The certificate {named(child.subject)} is revoked.")
+        if not child.valid_at(self.t):
+            period = f"from {day(child.not_before)} to {day(child.not_after)}"
+            raise UnsoundError("chain", f"The certificate {named(child.subject)} is valid only {period}.")
+        return any(crl.valid_at(self.t) and self._is_signed(crl, issuer) for crl in lists)

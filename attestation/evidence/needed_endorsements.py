@@ -26,7 +26,9 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
         quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
     report = azure.snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
     issuers = _issuers(quoted, files) if kind == "tpm2" else None
-    own = b"".join(each.der for each in certificates_in(report[report.find(b"-----BEGIN") :]))
+    embedded = b"".join(
+        certificate.der for certificate in certificates_in(report[report.find(b"-----BEGIN") :])
+    )
 
     def serves(document: SignedX509) -> bool:
         if issuers is not None:
@@ -44,12 +46,12 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
     places: list[int] = []
     for place, file in enumerate(files):
         parts, statements = tdx_collateral.unpack((file,))
-        signed = filter(serves, (each for part in parts for each in read_file(part)))
-        contents = (each.content for each in statements)
+        signed = filter(serves, (document for part in parts for document in read_file(part)))
+        contents = (statement.content for statement in statements)
         brings: set[Hashable] = {
-            each.der if isinstance(each, Certificate) else each.issuer for each in signed
+            x509.der if isinstance(x509, Certificate) else x509.issuer for x509 in signed
         }
-        brings |= {(each.id, each.fmspc) for each in contents if each.fmspc.lower() in own.hex()}
+        brings |= {(info.id, info.fmspc) for info in contents if info.fmspc.lower() in embedded.hex()}
         if brings - brought:
             brought |= brings
             places.append(place)
@@ -58,8 +60,8 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
 
 def _issuers(quoted: Quoted, files: Sequence[bytes]) -> set[tuple[tuple[bytes, ...], ...]]:
     """The names of all authorities above a TPM's own certificates."""
-    names = {name_text(each.issuer) for each in CertificatePool(quoted.certificates).certificates}
-    given = CertificatePool(files).certificates
-    while more := {name_text(each.issuer) for each in given if name_text(each.subject) in names} - names:
+    names = {name_text(leaf.issuer) for leaf in CertificatePool(quoted.certificates).certificates}
+    authorities = CertificatePool(files).certificates
+    while more := {name_text(ca.issuer) for ca in authorities if name_text(ca.subject) in names} - names:
         names.update(more)
     return names

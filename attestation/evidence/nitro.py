@@ -37,7 +37,7 @@ class _Document(msgspec.Struct, frozen=True):
     nonce: bytes | None = None
 
 
-def _value(cursor: Cursor, depth: int = 0) -> Any:
+def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
     """Read the part of CBOR that documents use: naturals, bytes, text, null, arrays and maps."""
     if (first := cursor.big(1)) == _NULL:
         return None
@@ -55,7 +55,7 @@ def _value(cursor: Cursor, depth: int = 0) -> Any:
     values: list[Any] = []
     count = size if kind == _ARRAY else 2 * size
     while not cursor.data.startswith(b"\xff", cursor.at) if open_ended else len(values) < count:
-        values.append(_value(cursor, depth + 1))
+        values.append(_read_cbor(cursor, depth + 1))
     cursor.take(1 if open_ended else 0)
     if kind == _ARRAY:
         return values
@@ -65,7 +65,7 @@ def _value(cursor: Cursor, depth: int = 0) -> Any:
 
 
 def _decoded(data: bytes, form: Any) -> Any:
-    value = _value(cursor := Cursor(data, "The document"))
+    value = _read_cbor(cursor := Cursor(data, "The document"))
     cursor.end()
     try:
         return msgspec.convert(value, form, builtin_types=(bytes,))
@@ -100,18 +100,18 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     if not signs(leaves[0].key, signature, signed, 384):
         raise UnsoundError("signature", "The document is not signed by the key of its certificate.")
     verdict.say("signature", "The document is signed by the key of its certificate.")
-    made = document.timestamp // 1000
+    issued = document.timestamp // 1000
     walk = ChainSearch(
         CertificatePool((*document.cabundle, *given.endorsements)),
         {*ROOTS, *given.roots},
-        made,
+        issued,
         given.edition,
     )
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
-    if given.t - made > AGE_MAX:
-        raise UnsoundError("chain", f"The document is {given.t - made} s old. It expires after 3 hours.")
-    if made - given.t > AHEAD_MAX:
-        raise UnsoundError("chain", f"The document is dated {made - given.t} s ahead. Check the clocks.")
+    if given.t - issued > AGE_MAX:
+        raise UnsoundError("chain", f"The document is {given.t - issued} s old. It expires after 3 hours.")
+    if issued - given.t > AHEAD_MAX:
+        raise UnsoundError("chain", f"The document is dated {issued - given.t} s ahead. Check the clocks.")
     verdict.say("chain", "The document is at most 3 hours old.")
     compare_nonce(document.nonce or b"", given.nonce, verdict)
     if not any(document.pcrs[0]):

@@ -52,7 +52,10 @@ def verify_report(
         raise UnsoundError("form", "This is not a signed SEV-SNP report of version 2 to 5.")
     verdict.say("form", f"This is a SEV-SNP report of version {version}.")
     walk = ChainSearch(
-        CertificatePool((*certificates, *given.endorsements)), {*ROOTS, *given.roots}, given.t, given.edition
+        CertificatePool((*certificates, *given.endorsements)),
+        {*ROOTS, *given.roots},
+        given.t,
+        given.edition,
     )
     chain = _signing_chain(report, r, s, signer, walk)
     leaf = chain.certificates[0]
@@ -109,26 +112,26 @@ def _layout(leaf: Certificate) -> dict[str, int]:
 def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch) -> Chain:
     """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
     mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
-    found = [each for each in walk.pool.certificates if mark in each.extensions]
-    if not found:
+    leaves = [leaf for leaf in walk.pool.certificates if mark in leaf.extensions]
+    if not leaves:
         raise UnsoundError("chain", f"The {signer} certificate is missing. Add it as an endorsement.")
     if signer == "VCEK":
-        found = [each for each in found if is_of_chip(each, report)]
-    if not found:
+        leaves = [leaf for leaf in leaves if is_of_chip(leaf, report)]
+    if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
         raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {wanted.hex()}.")
-    found = [
-        each
-        for each in found
+    leaves = [
+        leaf
+        for leaf in leaves
         if all(
-            each.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1]
-            for oid, at in _layout(each).items()
+            leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1]
+            for oid, at in _layout(leaf).items()
         )
     ]
     failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
-    if not found:
+    if not leaves:
         raise UnsoundError("machine", f"The {signer} is for other firmware. Fetch the current one from AMD.")
-    for leaf in found:
+    for leaf in leaves:
         walk.step()
         if isinstance(leaf.key, EcKey) and leaf.key.verifies(r, s, report[:0x2A0], 384):
             try:

@@ -65,7 +65,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         raise UnsoundError("signature", "The quote is not signed by its attestation key.")
     verdict.say("signature", "The quote is signed by its attestation key.")
     compare_nonce(body[520:584], given.nonce, verdict, 64)
-    _attributes(body, verdict)
+    _check_attributes(body, verdict)
     registers = [body[at : at + 48] for at in range(328, 520, 48)]
     if quoted.event_log:
         event_log.replay(quoted.event_log, registers, verdict)
@@ -80,7 +80,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     verdict.registers["rtmr3"] = registers[3]
 
 
-def _attributes(body: bytes, verdict: Verdict) -> None:
+def _check_attributes(body: bytes, verdict: Verdict) -> None:
     attributes = int.from_bytes(body[120:128], "little")
     if attributes & _UNTRUSTED:
         raise UnsoundError("debug", "The guest allows debugging or profiling, so its host can observe it.")

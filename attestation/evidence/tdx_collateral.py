@@ -42,7 +42,7 @@ class _Tcb(_Json, frozen=True):
 
     def numbers(self, start: int) -> list[int]:
         sgx, tdx = self.sgxtcbcomponents, self.tdxtcbcomponents[start:]
-        return [*[each.svn for each in sgx], self.pcesvn, *[each.svn for each in tdx], self.isvsvn]
+        return [*[part.svn for part in sgx], self.pcesvn, *[part.svn for part in tdx], self.isvsvn]
 
 
 class _Level(_Json, frozen=True):
@@ -60,7 +60,9 @@ class _Identity(_Json, frozen=True):
     tcb_levels: tuple[_Level, ...] = ()
 
     def describes(self, signer: bytes, flags: bytes) -> bool:
-        return self.mrsigner.lower() == signer.hex() and _masked(flags, self.attributes_mask, self.attributes)
+        return self.mrsigner.lower() == signer.hex() and _matches(
+            flags, self.attributes_mask, self.attributes
+        )
 
 
 class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
@@ -105,17 +107,17 @@ def _read(data: bytes) -> tuple[list[bytes], list[Statement]]:
         pairs += [(texts[n].encode(), texts[f"{n}_signature"]) for n in raw.keys() & _BUNDLED]
         files = [bytes.fromhex(value) for name, value in texts.items() if name.endswith("_crl")]
         files += [value.encode() for name, value in texts.items() if name.endswith("_chain")]
-        return files, [Statement(decode(one, type=_Content), one, bytes.fromhex(by)) for one, by in pairs]
+        return files, [Statement(decode(body, type=_Content), body, bytes.fromhex(by)) for body, by in pairs]
     return [data], []
 
 
 def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[Statement]]:
     read = [_read(data) for data in set(endorsements)]
-    return [file for files, _ in read for file in files], [one for _, found in read for one in found]
+    return [file for files, _ in read for file in files], [one for _, part in read for one in part]
 
 
 def judge(
-    given: list[Statement], walk: ChainSearch, chain: Chain, body: bytes, qe: bytes, verdict: Verdict
+    statements: list[Statement], walk: ChainSearch, chain: Chain, body: bytes, qe: bytes, verdict: Verdict
 ) -> None:
     """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
     fmspc, pce, numbers = _platform(chain.certificates[0])
@@ -129,45 +131,49 @@ def judge(
             ):
                 signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
-    fitting = [one for one in given if f"{(c := one.content).id} {c.fmspc} {c.pce_id}".upper() == wanted]
+    fitting = [
+        stated
+        for stated in statements
+        if f"{(c := stated.content).id} {c.fmspc} {c.pce_id}".upper() == wanted
+    ]
     if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
-        _status("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
+        _check_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
         if not module.describes(body[64:112], body[112:120]):
             raise UnsoundError("firmware", "The TDX module is not the one that Intel's TCB info describes.")
         if start:
-            _status("The TDX module", module, [0, body[0]], walk, verdict)
-    fitting = [one for one in given if one.content.id == "TD_QE"]
+            _check_level("The TDX module", module, [0, body[0]], walk, verdict)
+    fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
     if identity := _newest(fitting, signers, walk, "identity of the quoting enclave", verdict):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
-        selected = _masked(qe[16:20], identity.miscselect_mask, identity.miscselect)
+        selected = _matches(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
             raise UnsoundError("firmware", "The quoting enclave is not the one that Intel describes.")
-        _status("The quoting enclave", identity, [0, svn], walk, verdict)
+        _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
 
 
 def _fields(data: bytes) -> dict[str, bytes]:
-    pairs = [items(each.body) for each in items(data)]
+    pairs = [items(field.body) for field in items(data)]
     return {dotted(name.body).removeprefix(_SGX): value.body for name, value in pairs}
 
 
 def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
     """Return the FMSPC and the PCE id of a PCK certificate, and its 16 SGX components followed by the PCESVN."""
     with suppress(KeyError, ValueError):
-        found = _fields(inside(pck.extensions[_SGX]))
-        tcb = _fields(found[".2"])
-        return found[".4"].hex(), found[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
+        sgx = _fields(inside(pck.extensions[_SGX]))
+        tcb = _fields(sgx[".2"])
+        return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
     raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.")
 
 
 def _newest(
-    of: list[Statement], keys: list[Key], walk: ChainSearch, name: str, verdict: Verdict
+    statements: list[Statement], keys: list[Key], walk: ChainSearch, name: str, verdict: Verdict
 ) -> _Content | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
-    ranked = sorted(of, key=lambda one: (one.content.rank(walk.t), one[1:]), reverse=True)
+    ranked = sorted(statements, key=lambda stated: (stated.content.rank(walk.t), stated[1:]), reverse=True)
     for (content, signed, signature), key in product(ranked, keys):
         walk.step()
         if signs(key, signature, signed, 256):
@@ -179,11 +185,11 @@ def _newest(
     return None
 
 
-def _masked(value: bytes, mask: str, wanted: str) -> bool:
+def _matches(value: bytes, mask: str, wanted: str) -> bool:
     return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
 
 
-def _status(
+def _check_level(
     name: str, identity: _Identity, reached: list[int], walk: ChainSearch, verdict: Verdict, start: int = 0
 ) -> None:
     """Add the status of the highest level whose numbers are all reached."""
@@ -197,5 +203,5 @@ def _status(
     if status == "UpToDate":
         verdict.say("firmware", f"{name} is up to date.")
     else:
-        found = f"has the status {shown(status)}" if status else "reaches none of Intel's levels"
-        verdict.say("firmware", f"{name} {found}. Update or reconfigure the machine.", 2)
+        problem = f"has the status {shown(status)}" if status else "reaches none of Intel's levels"
+        verdict.say("firmware", f"{name} {problem}. Update or reconfigure the machine.", 2)

@@ -74,11 +74,11 @@ def attest_of(message: bytes) -> Attest:
 def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) -> None:
     """Check the values of the registers against a signed quote, and add them to the facts."""
     cursor = Cursor(values, "The list of register values")
-    found = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
+    quoted = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
     cursor.end()
     if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
         raise UnsoundError("signature", "The values of the registers are not those that the TPM has quoted.")
-    covered = {f"pcr{number}": found[_SHA256, number] for number in PCRS if (_SHA256, number) in found}
+    covered = {f"pcr{number}": quoted[_SHA256, number] for number in PCRS if (_SHA256, number) in quoted}
     if missing := ", ".join(str(number) for number in PCRS if f"pcr{number}" not in covered):
         verdict.say("configuration", f"The quote leaves out the SHA-256 registers {missing}.", 1)
     else:
@@ -134,8 +134,8 @@ def _description(certificate: Certificate | None) -> bytes:
 
 
 def _maker(certificate: Certificate | None) -> str:
-    found = _MAKER.search(_description(certificate))
-    name = bytes.fromhex(found[1].decode()).rstrip(b"\0 ").lower() if found else b""
+    match = _MAKER.search(_description(certificate))
+    name = bytes.fromhex(match[1].decode()).rstrip(b"\0 ").lower() if match else b""
     return name.decode() if name.isalnum() else "unknown"
 
 

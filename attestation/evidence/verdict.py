@@ -132,7 +132,7 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[CheckLine]:
         return [firmware_line(verdict.firmware, versions)] if verdict.firmware else []
     done = "has" if verdict.alias_check else "has not"
     return [
-        firmware_line(verdict.firmware, [each for each in versions if each.lower() != ALIAS_CHECK]),
+        firmware_line(verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK]),
         CheckLine(
             "firmware",
             TIER_MAX if verdict.alias_check else 2,
@@ -146,20 +146,20 @@ def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
     name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):
         return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")
-    named = [each for each in listed if each.lower().partition(":")[0] == name]
-    own = [int(number) for number in version.split(".")]
+    named = [minimum for minimum in listed if minimum.lower().partition(":")[0] == name]
+    actual = [int(number) for number in version.split(".")]
     for minimum in named:
         wanted = minimum.partition(":")[2].split(".")
-        if len(wanted) == len(own) and all(
+        if len(wanted) == len(actual) and all(
             low.isascii() and low.isdecimal() and int(low) <= have
-            for low, have in zip(wanted, own, strict=True)
+            for low, have in zip(wanted, actual, strict=True)
         ):
             return CheckLine(
                 "firmware", TIER_MAX, f"The firmware is {firmware}, which is at least {minimum}."
             )
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
-    said = (
+    flaw = (
         f"is outdated: the lowest version is {named[0]}" if named else f"is of another kind than {listed[0]}"
     )
-    return CheckLine("firmware", tier, f"The firmware {firmware} {said}.")
+    return CheckLine("firmware", tier, f"The firmware {firmware} {flaw}.")

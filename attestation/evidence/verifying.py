@@ -55,4 +55,4 @@ def roots_in(data: bytes) -> dict[bytes, bytes]:
     """The certificates of a file that name themselves as their issuer, by the digests of their keys."""
     from comity.attestation.evidence.certificates import certificates_in
 
-    return {each.key_digest: each.der for each in certificates_in(data) if each.issuer == each.subject}
+    return {root.key_digest: root.der for root in certificates_in(data) if root.issuer == root.subject}

@@ -62,14 +62,14 @@ class Verifier:
 
 def parse_verifier(text: str) -> Verifier:
     """Raises: DecodeError: the text is not the verifier key of an Ed25519 key."""
-    found = _VERIFIER.fullmatch(text)
-    if found is None or not text.isprintable():
+    match = _VERIFIER.fullmatch(text)
+    if match is None or not text.isprintable():
         raise DecodeError("a verifier key has the form NAME+ID+KEY, with 8 hexadecimal digits as its ID")
-    data = from_base64(found[3])
-    verifier = Verifier(found[1], data[0], PublicKey(suite=ED25519, value=data[1 : 2 + DIGEST_BYTES]))
+    data = from_base64(match[3])
+    verifier = Verifier(match[1], data[0], PublicKey(suite=ED25519, value=data[1 : 2 + DIGEST_BYTES]))
     if verifier.type not in (SIGNS, COSIGNS) or key_problem(verifier.key):
         raise DecodeError("the verifier key is not an Ed25519 key")
-    if verifier.id.hex() != found[2]:
+    if verifier.id.hex() != match[2]:
         raise DecodeError("the ID in the verifier key does not match its name and key")
     return verifier
 
@@ -102,7 +102,7 @@ class Note:
 
     def _line_of(self, verifier: Verifier, key_type: int) -> Line | None:
         """Only the first line that names a key counts, as in Go's reader. So a key costs one verification."""
-        return next((each for each in self.lines if verifier.type == key_type and each.is_by(verifier)), None)
+        return next((line for line in self.lines if verifier.type == key_type and line.is_by(verifier)), None)
 
     def is_signed_by(self, verifier: Verifier) -> bool:
         line = self._line_of(verifier, SIGNS)
@@ -118,10 +118,10 @@ class Note:
 
     def with_lines(self, *lines: Line) -> Note:
         """The note with further signatures, of keys that have none on it yet, up to `NOTE_LINES_MAX`."""
-        every: dict[tuple[str, bytes], Line] = {}
+        by_key: dict[tuple[str, bytes], Line] = {}
         for line in (*self.lines, *lines):
-            every.setdefault((line.name, line.key_id), line)
-        return replace(self, lines=tuple(every.values())[:NOTE_LINES_MAX])
+            by_key.setdefault((line.name, line.key_id), line)
+        return replace(self, lines=tuple(by_key.values())[:NOTE_LINES_MAX])
 
 
 def parse_note(data: bytes) -> Note:
@@ -132,10 +132,10 @@ def parse_note(data: bytes) -> Note:
         text, gap, signatures = data.decode().rpartition("\n\n")
     except UnicodeDecodeError as exc:
         raise DecodeError("a note is text in UTF-8") from exc
-    found = [_LINE.fullmatch(each) for each in signatures.split("\n")[:-1]]
-    if not gap or _CONTROL.search(text) or not signatures.endswith("\n") or not all(found):
+    matches = [_LINE.fullmatch(line) for line in signatures.split("\n")[:-1]]
+    if not gap or _CONTROL.search(text) or not signatures.endswith("\n") or not all(matches):
         raise DecodeError("a note is a text, an empty line, and a line for each signature")
-    values = [(each[1], from_base64(each[2])) for each in found if each]
+    values = [(match[1], from_base64(match[2])) for match in matches if match]
     if len(values) > NOTE_LINES_MAX or any(len(value) <= _KEY_ID_BYTES for _, value in values):
         raise DecodeError(f"a note has at most {NOTE_LINES_MAX} signatures, each after the ID of its key")
     return Note(f"{text}\n", tuple(Line(name, v[:_KEY_ID_BYTES], v[_KEY_ID_BYTES:]) for name, v in values))
@@ -155,10 +155,10 @@ class Checkpoint:
 
 def checkpoint_of(note: Note) -> Checkpoint:
     """Raises: DecodeError: the text of the note is not a checkpoint."""
-    found = _CHECKPOINT.fullmatch(note.text)
-    if found is None or int(found[2]) > INT_MAX:
+    match = _CHECKPOINT.fullmatch(note.text)
+    if match is None or int(match[2]) > INT_MAX:
         raise DecodeError("a checkpoint has a line each for its origin, its size and its root")
-    return Checkpoint(found[1], int(found[2]), from_base64(found[3], DIGEST_BYTES))
+    return Checkpoint(match[1], int(match[2]), from_base64(match[3], DIGEST_BYTES))
 
 
 def sign_note(text: str, name: str, signer: Signer) -> Note:

@@ -45,8 +45,8 @@ def origin_of(member: str, coalition: bytes, key: PublicKey, anew: int = 0) -> s
 
 def is_in(origin: str, coalition: bytes) -> bool:
     """Whether an origin names a log in a coalition."""
-    found = _ORIGIN.fullmatch(origin)
-    return found is not None and found[2] == coalition.hex()[:_DIGITS]
+    match = _ORIGIN.fullmatch(origin)
+    return match is not None and match[2] == coalition.hex()[:_DIGITS]
 
 
 def cosigner(node: str, key: PublicKey) -> Verifier:

@@ -65,7 +65,7 @@ def subtrees_between(first: int, end: int) -> Iterator[tuple[int, int]]:
 
 def _are_hashes(*values: bytes) -> bool:
     """Values of other lengths could move the border between two children, and still give their parent's hash."""
-    return all(len(each) == len(EMPTY) for each in values)
+    return all(len(value) == len(EMPTY) for value in values)
 
 
 def _descent(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[int, int]]]:
@@ -83,7 +83,7 @@ def _descent(index: int, size: int, *, to_leaf: bool) -> tuple[int, list[tuple[i
 
 def inclusion_proof(index: int, size: int, hash_of: HashOf) -> list[bytes]:
     """The proof that a tree has a leaf at an index below its size."""
-    return [hash_of(*each) for each in _descent(index, size, to_leaf=True)[1]]
+    return [hash_of(*span) for span in _descent(index, size, to_leaf=True)[1]]
 
 
 def is_included(hashed_leaf: bytes, index: int, size: int, proof: Sequence[bytes], root: bytes) -> bool:
@@ -100,7 +100,7 @@ def consistency_proof(old: int, size: int, hash_of: HashOf) -> list[bytes]:
     if not 0 < old < size:
         return []
     first, beside = _descent(old - 1, size, to_leaf=False)
-    return [hash_of(*each) for each in ([(first, old)] if first else []) + beside]
+    return [hash_of(*span) for span in ([(first, old)] if first else []) + beside]
 
 
 def roots_by(old: int, size: int, proof: Sequence[bytes], old_root: bytes) -> tuple[bytes, bytes] | None:

@@ -36,18 +36,18 @@ class AddCheckpoint:
 
     def encoded(self) -> bytes:
         lines = (f"old {self.old}", *map(to_base64, self.proof), "")
-        return "".join(f"{each}\n" for each in lines).encode() + self.note
+        return "".join(f"{line}\n" for line in lines).encode() + self.note
 
 
 def parse_request(data: bytes) -> AddCheckpoint:
     """Raises: DecodeError: the bytes are not the body of `add-checkpoint`."""
-    found = _REQUEST.match(data)
-    if found is None:
+    match = _REQUEST.match(data)
+    if match is None:
         raise DecodeError(
             f"a request has the old size, at most {_HASHES_MAX} hashes, an empty line, and a note"
         )
-    proof = tuple(from_base64(each, DIGEST_BYTES) for each in found[2].decode().split())
-    return AddCheckpoint(int(found[1]), proof, data[found.end() :])
+    proof = tuple(from_base64(line, DIGEST_BYTES) for line in match[2].decode().split())
+    return AddCheckpoint(int(match[1]), proof, data[match.end() :])
 
 
 def continues(held: Checkpoint | None, request: AddCheckpoint, new: Checkpoint) -> bool:
@@ -88,7 +88,7 @@ def with_two_histories(
         shown = parse_request(body.records[1])
     except DecodeError:
         return None
-    held, new = (signed_checkpoint(each, certificates) for each in (body.records[0], shown.note))
+    held, new = (signed_checkpoint(note, certificates) for note in (body.records[0], shown.note))
     if held is None or new is None or not shown.proof:
         return None
     return held if two_histories(held, new, shown.proof[1:], shown.proof[0]) is not None else None

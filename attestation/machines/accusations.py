@@ -23,10 +23,10 @@ class AccusationIndex:
     """The proofs of misbehaviour that one member holds, and the contradictions that they show."""
 
     def __init__(self) -> None:
-        self._twice: dict[bytes, list[VerifiedRecord[Vote]]] = {}
+        self._double_votes: dict[bytes, list[VerifiedRecord[Vote]]] = {}
         self._discounted: dict[bytes, frozenset[str]] = {}
         self._written: Counter[tuple[str, str, str]] = Counter()
-        self._of: dict[str, set[bytes]] = {}
+        self._proof_ids: dict[str, set[bytes]] = {}
 
     def add(self, proof: VerifiedRecord[Misbehaviour], directory: KeyDirectory) -> None:
         """Add a verified proof."""
@@ -35,16 +35,16 @@ class AccusationIndex:
             return
         member = shown[0].header.member
         self._written[proof.member, member, proof.body.rule] += 1
-        self._of.setdefault(member, set()).add(proof.id)
+        self._proof_ids.setdefault(member, set()).add(proof.id)
         if proof.body.rule == "two_votes":
-            for vote in (verify(each, directory).as_a(Vote) for each in shown):
-                self._twice.setdefault(vote.body.epoch, []).append(vote)
+            for vote in (verify(record, directory).as_a(Vote) for record in shown):
+                self._double_votes.setdefault(vote.body.epoch, []).append(vote)
             self._discounted.clear()
 
     def discounted(self, epoch: EpochState) -> frozenset[str]:
         """The members that cast two votes in one round, one of which would count under an epoch."""
         if epoch.id not in self._discounted:
-            votes = self._twice.get(epoch.id, ())
+            votes = self._double_votes.get(epoch.id, ())
             self._discounted[epoch.id] = frozenset(v.member for v in votes if is_cast_under(v, epoch))
         return self._discounted[epoch.id]
 
@@ -54,4 +54,4 @@ class AccusationIndex:
 
     def proofs(self) -> Mapping[str, frozenset[bytes]]:
         """The ids of the proofs, by the member that they are against."""
-        return {member: frozenset(ids) for member, ids in sorted(self._of.items())}
+        return {member: frozenset(ids) for member, ids in sorted(self._proof_ids.items())}

@@ -44,27 +44,27 @@ def accuse(holdings: Holdings, author: Author, now: int) -> tuple[Contradiction,
     A node writes no proof against its own organization. These contradictions are returned without a proof, because the
     operator has to hear of them.
     """
-    found: list[Contradiction] = []
-    shown: set[tuple[str, str]] = set()
+    contradictions: list[Contradiction] = []
+    proved: set[tuple[str, str]] = set()
     for one, other in holdings.take_contradictions():
         kind = (one.member, rule_of(one))
         if one.member == author.member:
-            found.append(Contradiction(one, other, None))
-        elif kind in shown:
+            contradictions.append(Contradiction(one, other, None))
+        elif kind in proved:
             # Prove one contradiction per member and rule at a time: the next one may be superfluous after it.
             holdings.put_back(one.member, (one.id, other.id))
-        elif _is_enough(holdings, author.member, one, other):
+        elif _has_enough_proofs(holdings, author.member, one, other):
             continue
-        elif not _is_about_something(holdings, one, other):
+        elif not _is_about_held_work(holdings, one, other):
             holdings.put_back(one.member, (one.id, other.id))
         elif (body := proof_of(one, other)) is not None:
             proof = author.write("misbehaviour", body, now, subject=(one.id, other.id))
-            found.append(Contradiction(one, other, proof))
-            shown.add(kind)
-    return tuple(found)
+            contradictions.append(Contradiction(one, other, proof))
+            proved.add(kind)
+    return tuple(contradictions)
 
 
-def _is_enough(holdings: Holdings, author: str, one: AnyRecord, other: AnyRecord) -> bool:
+def _has_enough_proofs(holdings: Holdings, author: str, one: AnyRecord, other: AnyRecord) -> bool:
     """Whether another proof would show nothing new, or this node has already written the most proofs that it writes."""
     if is_a(one, Vote) and is_a(other, Vote):
         epochs = [e for vote in (one, other) if (e := holdings.epochs.get(vote.body.epoch)) is not None]
@@ -75,7 +75,7 @@ def _is_enough(holdings: Holdings, author: str, one: AnyRecord, other: AnyRecord
     return holdings.accused.written(author, one.member, rule_of(one)) >= PROOFS_OF_RULE_MAX[rule_of(one)]
 
 
-def _is_about_something(holdings: Holdings, one: AnyRecord, other: AnyRecord) -> bool:
+def _is_about_held_work(holdings: Holdings, one: AnyRecord, other: AnyRecord) -> bool:
     """Whether two asks are for the member's own intent, or two actuations are under its own permits, as held here.
 
     If the intent or a permit has not arrived, the contradiction waits. So a member cannot use up the number of proofs
@@ -86,7 +86,7 @@ def _is_about_something(holdings: Holdings, one: AnyRecord, other: AnyRecord) ->
             intent = holdings.get(one.body.intent)
             return intent is not None and intent.member == one.member
         case Actuation():
-            permits = (holdings.get(each.body.permit, Permit) for each in only(Actuation, (one, other)))
+            permits = (holdings.get(output.body.permit, Permit) for output in only(Actuation, (one, other)))
             return all(permit is not None and permit.member == one.member for permit in permits)
         case _:
             return True

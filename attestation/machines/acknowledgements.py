@@ -27,7 +27,7 @@ class AcknowledgementIndex:
 
     def __init__(self) -> None:
         # A member may acknowledge any subject, so a subject must take little memory here.
-        self._said: dict[bytes, tuple[_Signer, ...]] = {}
+        self._signers_of: dict[bytes, tuple[_Signer, ...]] = {}
         self._signers: dict[_Signer, _Signer] = {}
         self._new: dict[bytes, None] = {}
         self._waiting: dict[bytes, dict[bytes, str]] = {}
@@ -39,9 +39,9 @@ class AcknowledgementIndex:
             signer = (record.member, record.header.key)
             signer = self._signers.setdefault(signer, signer)
             for subject in record.header.subject:
-                said = self._said.get(subject, ())
-                if signer not in said:
-                    self._said[subject] = (*said, signer)
+                signers = self._signers_of.get(subject, ())
+                if signer not in signers:
+                    self._signers_of[subject] = (*signers, signer)
         elif record.header.kind in TAKING_BACK:
             self._new[record.id] = None
         for waiting, member in self._waiting.pop(record.id, {}).items():
@@ -50,7 +50,7 @@ class AcknowledgementIndex:
 
     def keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
         """The keys with which a member acknowledged an adverse record."""
-        return frozenset(key for name, key in self._said.get(adverse, ()) if name == member)
+        return frozenset(key for name, key in self._signers_of.get(adverse, ()) if name == member)
 
     @property
     def owes(self) -> bool:
@@ -77,11 +77,11 @@ class AcknowledgementIndex:
         If a member has too many records waiting, its own oldest one is forgotten. Other members lose nothing.
         """
         self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
-        own = self._waiting_of.setdefault(adverse.member, {})
-        own[subject, adverse.id] = None
-        if len(own) > WAITING_PER_MEMBER_MAX:
-            oldest, forgotten = next(iter(own))
-            del own[oldest, forgotten]
+        queue = self._waiting_of.setdefault(adverse.member, {})
+        queue[subject, adverse.id] = None
+        if len(queue) > WAITING_PER_MEMBER_MAX:
+            oldest, forgotten = next(iter(queue))
+            del queue[oldest, forgotten]
             del self._waiting[oldest][forgotten]
             if not self._waiting[oldest]:
                 del self._waiting[oldest]

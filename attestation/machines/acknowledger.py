@@ -49,7 +49,7 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
     """
     owed: list[bytes] = []
     for adverse_id in holdings.acknowledged.take_new():
-        if author.signer.key_id in _keys(holdings, adverse_id, author.member):
+        if author.signer.key_id in _acknowledging_keys(holdings, adverse_id, author.member):
             continue
         record = holdings.peek(adverse_id)
         if record is not None and _takes_something_back(holdings, record):
@@ -65,7 +65,7 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
     )
 
 
-def _keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:
+def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:
     """The keys with which a member acknowledged an adverse record."""
     holdings.state.bring_about((adverse,))
     return holdings.acknowledged.keys(adverse, member)
@@ -83,7 +83,7 @@ def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
             holdings.acknowledged.wait_for(subject, record)
             continue
         links = credentials_above([target], holdings.get)
-        looked_at = (said.id for said in holdings.adverse_about((subject,)))
+        looked_at = (adverse.id for adverse in holdings.adverse_about((subject,)))
         if takes_back(record, target, links, None) and record.id in looked_at:
             return True
     return False
@@ -100,7 +100,7 @@ def reach_of(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembe
     acknowledged: list[str] = []
     for member in sorted(epoch.members):
         keys = {key_id(record.body.key) for record in nodes.get(member, {}).values()}
-        if keys and keys <= _keys(holdings, adverse, member):
+        if keys and keys <= _acknowledging_keys(holdings, adverse, member):
             acknowledged.append(member)
     missing = sorted(set(epoch.members) - set(acknowledged))
     return AcknowledgingMembers(tuple(acknowledged), tuple(missing), epoch.quorum)

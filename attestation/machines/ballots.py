@@ -79,7 +79,7 @@ class Ballots:
         self._prepares: dict[Choice, set[str]] = {}
         self._commits: dict[Choice, dict[str, SignedRecord]] = {}
         self._committed: set[Choice] = set()
-        self._said: dict[str, BallotStatements] = {}
+        self._statements: dict[str, BallotStatements] = {}
         self._opened: dict[str, list[Choice]] = {}
         for record in held:
             self.add(record)
@@ -96,8 +96,8 @@ class Ballots:
             return
         if not self.epoch.counts(record):
             return
-        choice, said = Choice(body.ballot, body.epoch), self.said(record.member)
-        lock = said.lock
+        choice, before = Choice(body.ballot, body.epoch), self.said(record.member)
+        lock = before.lock
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})
             known = commits.setdefault(record.member, record.record)
@@ -115,7 +115,7 @@ class Ballots:
                 place = bisect_left(opened, choice)
                 if choice not in opened[place : place + 1]:
                     opened.insert(place, choice)
-        self._said[record.member] = BallotStatements(max(said.last, body.ballot), lock)
+        self._statements[record.member] = BallotStatements(max(before.last, body.ballot), lock)
 
     def owner(self, ballot: int) -> str:
         """The member that opens a ballot: it prepares first, and the others follow."""
@@ -126,11 +126,11 @@ class Ballots:
 
         One for each member: so a member that opens many ballots hides none of another.
         """
-        found: list[Choice] = []
+        choices: list[Choice] = []
         for opened in self._opened.values():
             place = bisect_left(opened, Choice(until + 1, b""))
-            found += opened[place - 1 : place] if place else ()
-        return sorted(found, reverse=True)
+            choices += opened[place - 1 : place] if place else ()
+        return sorted(choices, reverse=True)
 
     def pauses(self, member: str) -> int:
         """How often a member has to double the pause between the ballots that it opens.
@@ -138,18 +138,18 @@ class Ballots:
         It does so for each ballot since a quorum last took part, because the others may be away. Every third of
         the earlier ballots counts, too, because messages may take longer than a ballot.
         """
-        lasts = sorted((self.said(each).last for each in self._members), reverse=True)
+        lasts = sorted((self.said(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
         answered = bisect_left(opened, Choice(lasts[self.epoch.quorum - 1] + 1, b""))
         return len(opened) - answered + answered // 3
 
     def is_under_way(self, epochs: Container[bytes]) -> bool:
         """Whether a quorum has prepared one of these epochs, and all may still commit it: nobody has gone further."""
-        last = max((said.last for said in self._said.values()), default=-1)
+        last = max((statements.last for statements in self._statements.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
     def said(self, member: str) -> BallotStatements:
-        return self._said.get(member, BallotStatements())
+        return self._statements.get(member, BallotStatements())
 
     def commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:
         """The commits of the ballots in which a quorum has committed an epoch; empty if there is none."""

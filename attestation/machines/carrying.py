@@ -80,8 +80,8 @@ class PendingVoucher:
         """Take a member's answer. Returns the request once more if the member lacks records that are held."""
         if isinstance(answer, RecordsFrame) and len(answer.records) == len(Word.__struct_fields__):
             word = Word(*answer.records)
-            said = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
-            if said is not None and said.member == member and not self.is_complete:
+            signer = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
+            if signer is not None and signer.member == member and not self.is_complete:
                 self.words[member] = word
                 return None
         self.declined[member] = answer.code if isinstance(answer, DeclineFrame) else "answer_unreadable"
@@ -90,8 +90,8 @@ class PendingVoucher:
             return None
         sent = self._sent.setdefault(member, set())
         records = within(ASK_BYTES_MAX, self._lacked(answer.missing, set(sent)))
-        sent.update(each.id for each in records)
-        again = msgspec.structs.replace(self.request, records=tuple(each.encoded() for each in records))
+        sent.update(record.id for record in records)
+        again = msgspec.structs.replace(self.request, records=tuple(record.encoded() for record in records))
         return again if records else None
 
     def _lacked(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
@@ -105,11 +105,11 @@ class PendingVoucher:
     def lack(self) -> Cause:
         """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
         absent = sorted(
-            each for each in self.epoch.members.keys() - self.words.keys() if self.declined.get(each) != ""
+            name for name in self.epoch.members.keys() - self.words.keys() if self.declined.get(name) != ""
         )
-        members = ", ".join(f"{each} ({self.declined.get(each, 'silent')})" for each in absent)
-        said = {"coalition": self.epoch.body.coalition_name, "members": members}
-        return Cause("voucher_votes_missing", parameters={**said, "quorum": self.epoch.quorum})
+        members = ", ".join(f"{name} ({self.declined.get(name, 'silent')})" for name in absent)
+        names = {"coalition": self.epoch.body.coalition_name, "members": members}
+        return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
 
 
 def _is_readable(word: Word) -> bool:
@@ -135,30 +135,30 @@ class Carrier:
 
     def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry."""
-        governance, to, found = (
+        governance, to, checks = (
             self.lower.governance(),
             self.upper.epoch.coalition,
             dict[bytes, CrossingCheck](),
         )
         if governance is None:
-            return found
-        examiner, destinations = (
+            return checks
+        checker, destinations = (
             VoucherChecker(self.lower, governance, self.author.member, now),
             self._destinations(now),
         )
         for crossing in crossings:
-            objection = examiner.objection(crossing, to)
+            objection = checker.objection(crossing, to)
             agreed = (
                 d
                 for d in destinations
-                if not examiner.not_agreeing(crossing.versions, crossing.state.owners, d)
+                if not checker.not_agreeing(crossing.versions, crossing.state.owners, d)
             )
-            vouchers = tuple(examiner.vouchers.values())
-            found[crossing.entry(to)] = CrossingCheck(
+            vouchers = tuple(checker.vouchers.values())
+            checks[crossing.entry(to)] = CrossingCheck(
                 crossing, objection.cause if objection else None, frozenset(agreed), vouchers
             )
-            examiner.vouchers.clear()
-        return found
+            checker.vouchers.clear()
+        return checks
 
     def _destinations(self, now: int) -> set[Destination]:
         """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
@@ -172,7 +172,7 @@ class Carrier:
                 wanted = Destination(transition.body.to, transition.body.asset, transition.body.purpose)
                 by_member.setdefault(transition.member, []).append(wanted)
         share = ONWARD_MAX // MEMBERS_MAX
-        return {each for member in self.upper.epoch.members for each in by_member.get(member, [])[:share]}
+        return {to for member in self.upper.epoch.members for to in by_member.get(member, [])[:share]}
 
     def to_take_back(
         self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
@@ -182,42 +182,42 @@ class Carrier:
         Args:
             doubted: vouchers that are also revoked if one of their entries was not checked.
         """
-        body, said = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
+        body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
         for voucher in standing_vouchers(self.upper, self.author.member, now):
             statement = voucher.record.body.statement
-            found = (looked[entry] for entry in statement.entries if entry in looked)
+            checks = (looked[entry] for entry in statement.entries if entry in looked)
             is_lost = voucher.record.id in doubted and not looked.keys() >= set(statement.entries)
             if is_lost or any(
-                each.objection or not each.onward.issuperset(statement.onward) for each in found
+                check.objection or not check.onward.issuperset(statement.onward) for check in checks
             ):
-                said.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
-        return said
+                revocations.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
+        return revocations
 
     def plan(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
         """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
         member, lower = self.author.member, self.lower.epoch.coalition
-        sound = {entry: each for entry, each in looked.items() if each.objection is None}
+        sound = {entry: check for entry, check in looked.items() if check.objection is None}
         held = vouchers_for(self.upper, ((member, lower, entry) for entry in sound), now)
-        said = {entry: each.record.body.statement for (_, _, entry), each in held.items()}
+        statements = {entry: voucher.record.body.statement for (_, _, entry), voucher in held.items()}
         batches = list(_batches(sound))
-        if len({each.record.id for each in held.values()}) <= len(batches) + SMALL_MAX:
+        if len({voucher.record.id for voucher in held.values()}) <= len(batches) + SMALL_MAX:
             fresh = (
-                e
-                for e, it in said.items()
-                if now + RENEW_S < it.not_after and sound[e].onward == frozenset(it.onward)
+                entry
+                for entry, statement in statements.items()
+                if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward)
             )
             batches = list(_batches({entry: sound[entry] for entry in sound.keys() - set(fresh)}))
-        return [self._collection(each, now) for each in batches]
+        return [self._pending_voucher(batch, now) for batch in batches]
 
-    def _collection(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
+    def _pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
         epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
         # The clocks of the others may be behind.
         end = now + VOUCHER_S - ASK_PAST_S
         to, member = self.upper.epoch.coalition, self.author.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
-        below = within(ASK_BYTES_MAX, {each for looked in batch.values() for each in looked.vouchers})
+        below = within(ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers})
         crossings, records = (
-            tuple(each.crossing for each in batch.values()),
+            tuple(check.crossing for check in batch.values()),
             sorted(r.encoded() for r in below),
         )
         return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
@@ -226,22 +226,22 @@ class Carrier:
         """The voucher of a complete collection, after the epochs that it needs."""
         chain = self._chain(now)[: collection.epoch.number + 1]
         words = tuple(collection.words[member] for member in sorted(collection.words))
-        body = Voucher(NO_SALT, collection.request.statement, words, tuple(each.id for each in chain))
+        body = Voucher(NO_SALT, collection.request.statement, words, tuple(link.id for link in chain))
         return [*chain, self.author.write("voucher", body, now, subject=(collection.epoch.coalition,))]
 
     def newer_epochs(self, now: int) -> list[SignedRecord]:
         """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
         lower = self.lower.epoch.coalition
-        is_known = any(id_of(each.body.epoch) == lower for each in self.upper.every(RecognisedEpoch))
-        return [each for each in self._chain(now) if each.id not in self.upper.state] if is_known else []
+        is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognisedEpoch))
+        return [link for link in self._chain(now) if link.id not in self.upper.state] if is_known else []
 
     def _chain(self, now: int) -> list[SignedRecord]:
-        own = (each for each in self.upper.every(RecognisedEpoch) if each.member == self.author.member)
-        brought = {each.body.epoch: each.record for each in own}
+        own = (link for link in self.upper.every(RecognisedEpoch) if link.member == self.author.member)
+        brought = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []
         for state in self.lower.epochs.values():
             epoch, before = state.verified.record.encoded(), state.body.previous
-            body = RecognisedEpoch(NO_SALT, epoch, tuple(each.encoded() for each in state.commits))
+            body = RecognisedEpoch(NO_SALT, epoch, tuple(commit.encoded() for commit in state.commits))
             subject = (before,) if before is not None else ()
             chain.append(
                 brought.get(epoch) or self.author.write("recognised_epoch", body, now, subject=subject)

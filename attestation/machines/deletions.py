@@ -37,6 +37,6 @@ def deletions(
     holdings: Holdings, version: bytes, writer: str, place: str
 ) -> list[VerifiedRecord[Observation]]:
     """The deletions of a version in a place. Only the node of its writer can have seen them."""
-    said = only(Observation, holdings.adverse_about({deletion_subject(version)}))
+    held = only(Observation, holdings.adverse_about({deletion_subject(version)}))
     wanted = (writer, "node", DELETED, place)
-    return [r for r in said if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == wanted]
+    return [r for r in held if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == wanted]

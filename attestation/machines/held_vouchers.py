@@ -26,17 +26,17 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
     governance = holdings.governance()
     unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
     for record in (holdings.get(i, Voucher) for i in unended):
-        found = accepted(record, governance, holdings.get, t) if record and governance else None
-        if governance is None or record is None or found is None:
+        voucher = accepted(record, governance, holdings.get, t) if record and governance else None
+        if governance is None or record is None or voucher is None:
             continue
         if against := holdings.adverse_about({record.id, record.body.statement.epoch}):
             relied = {
-                each.id: each for each in (record, *holdings.get_all(record.body.epochs, RecognisedEpoch))
+                part.id: part for part in (record, *holdings.get_all(record.body.epochs, RecognisedEpoch))
             }
             speakers = ReportingRights(governance.epoch, governance.taxonomy)
             if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
                 continue
-        yield found
+        yield voucher
 
 
 def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, AcceptedVoucher]:
@@ -44,12 +44,12 @@ def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, A
     wanted: dict[str, set[Key]] = {}
     for key in keys:
         wanted.setdefault(key[0], set()).add(key)
-    found: dict[Key, AcceptedVoucher] = {}
+    vouchers: dict[Key, AcceptedVoucher] = {}
     for carrier, lacking in sorted(wanted.items()):
         for voucher in standing_vouchers(holdings, carrier, t):
             covered = lacking.intersection(voucher.covered())
-            found |= dict.fromkeys(sorted(covered), voucher)
+            vouchers |= dict.fromkeys(sorted(covered), voucher)
             lacking.difference_update(covered)
             if not lacking:
                 break
-    return found
+    return vouchers

@@ -83,24 +83,24 @@ def against(holdings: Holdings, made: VersionRecord, now: int) -> VersionFinding
 
     They cannot be weighed until the taxonomy and policies of the epoch have arrived.
     """
-    found = weighed(holdings, made, now)
-    if found is None:
+    effects = weighed(holdings, made, now)
+    if effects is None:
         return None
-    codes = {finding.cause.code for finding in found.against.get(made.id, ())}
-    if made.id in found.struck:
-        codes.add(found.struck[made.id])
-    return VersionFindings(frozenset(codes), made.id in found.marked)
+    codes = {finding.cause.code for finding in effects.against.get(made.id, ())}
+    if made.id in effects.struck:
+        codes.add(effects.struck[made.id])
+    return VersionFindings(frozenset(codes), made.id in effects.marked)
 
 
 def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
     """Whether a withdrawal has reached a version."""
-    is_said = any(says_out_of_date(each.body) for each in holdings.adverse_about({version}))
-    made = holdings.get(version, Actuation) if is_said else None
-    found = weighed(holdings, made, now) if made is not None else None
-    return found is not None and is_out_of_date(found, version)
+    is_reported = any(says_out_of_date(adverse.body) for adverse in holdings.adverse_about({version}))
+    record = holdings.get(version, Actuation) if is_reported else None
+    effects = weighed(holdings, record, now) if record is not None else None
+    return effects is not None and is_out_of_date(effects, version)
 
 
-def weighed(holdings: Holdings, made: VersionRecord, now: int) -> AdverseEffects | None:
+def weighed(holdings: Holdings, version: VersionRecord, now: int) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
@@ -108,10 +108,10 @@ def weighed(holdings: Holdings, made: VersionRecord, now: int) -> AdverseEffects
     governance = holdings.governance()
     if governance is None:
         return None
-    candidates, links = adverse_to({made.id}, holdings)
+    candidates, links = adverse_to({version.id}, holdings)
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, links)
-    whole = (*candidates.values(), *holdings.slot_rivals(made))
-    return weigh_adverse(whole, made, None, {made.id: made}, {}, speakers, now)
+    adverse = (*candidates.values(), *holdings.slot_rivals(version))
+    return weigh_adverse(adverse, version, None, {version.id: version}, {}, speakers, now)
 
 
 # The newest version that stands
@@ -119,10 +119,10 @@ def weighed(holdings: Holdings, made: VersionRecord, now: int) -> AdverseEffects
 
 def taken_back(holdings: Holdings, made: AnyRecord) -> frozenset[str]:
     """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
-    said = holdings.adverse_about({made.id})
+    adverse = holdings.adverse_about({made.id})
     return frozenset(
         r.header.outcome
-        for r in said
+        for r in adverse
         if r.header.kind == "actuation" and r.member == made.member and r.header.outcome
     )
 
@@ -139,27 +139,27 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     Returns None if all versions were taken back, or the earlier version is not held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
-    made = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
-    if made is None or "rolled_back" not in taken_back(holdings, made):
+    version = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
+    if version is None or "rolled_back" not in taken_back(holdings, version):
         return newest
     return next(
-        (before.id for before in versions_before(holdings, made) if not taken_back(holdings, before)), None
+        (before.id for before in versions_before(holdings, version) if not taken_back(holdings, before)), None
     )
 
 
-def versions_before(holdings: Holdings, made: VersionRecord) -> Iterator[VersionRecord]:
+def versions_before(holdings: Holdings, version: VersionRecord) -> Iterator[VersionRecord]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
     """
-    realm = made.header.realm
+    realm = version.header.realm
     for _ in range(VERSIONS_BACK_MAX):
-        found = holdings.get(made.body.previous, Actuation)
-        if found is None:
+        previous = holdings.get(version.body.previous, Actuation)
+        if previous is None:
             return
-        made = found
-        if made.header.realm == realm:
-            yield made
+        version = previous
+        if version.header.realm == realm:
+            yield version
 
 
 # What is to be said
@@ -191,7 +191,7 @@ def take_back(
     if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
-    if is_newest and _can_be_put_back(holdings, made, is_cleared):
+    if is_newest and _can_roll_back(holdings, made, is_cleared):
         outcome = "rolled_back"
     body = msgspec.structs.replace(
         made.body, salt=NO_SALT, metering=Metering(authority=made.body.metering.authority)
@@ -213,27 +213,28 @@ def take_back(
         return None
 
 
-def _can_be_put_back(
-    holdings: Holdings, made: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
+def _can_roll_back(
+    holdings: Holdings, version: VersionRecord, is_cleared: Callable[[VersionRecord], bool]
 ) -> bool:
     """Whether the work is reversible by its intent, and an earlier version is cleared and keeps to the newer permit.
 
     Versions in one of the realms `APART` replace no earlier version.
     """
-    permitted = read_version(made.body, holdings.get)
-    if made.header.realm in APART or permitted is None or not permitted.group.reversible:
+    permitted = read_version(version.body, holdings.get)
+    if version.header.realm in APART or permitted is None or not permitted.group.reversible:
         return False
     withheld = set(permitted.columns_withheld(holdings.get))
-    for before in versions_before(holdings, made):
+    for before in versions_before(holdings, version):
         if not taken_back(holdings, before):
-            return is_cleared(before) and _is_held_to(before, made, withheld)
+            return is_cleared(before) and _keeps_to_permit(before, version, withheld)
     return False
 
 
-def _is_held_to(before: VersionRecord, made: VersionRecord, withheld: set[str]) -> bool:
+def _keeps_to_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
     kept, wanted = (
-        state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
+        state.restrictions if (state := version.header.governance) is not None else ()
+        for version in (before, later)
     )
     if not all(any(is_as_strict(one, other) for one in kept) for other in wanted):
         return False
@@ -279,34 +280,40 @@ def mark(
     if author.member not in {made.member, *state.owners}:
         return ()
     marks = _marks_by(holdings, author, made.id)
-    own = [r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))]
+    standing = [
+        r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))
+    ]
     inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
     worst, wrong = max(inputs, key=lambda pair: pair[0], default=(Soundness.SOUND, b""))
-    ended = [each for each in own if _cause_of(each) > worst]
+    ended = [record for record in standing if _cause_of(record) > worst]
     may_end = knows_origins and len(marks) < MARKS_MAX
     if ended and not (may_end and all(map(holdings.get, made.body.inputs))):
         return ()
     back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
-    said = [author.write("revocation", back, now, subject=(each.id,)) for each in ended]
-    if worst and worst not in map(_cause_of, own) and (found := against(holdings, made, now)) is not None:
+    records = [author.write("revocation", back, now, subject=(record.id,)) for record in ended]
+    if (
+        worst
+        and worst not in map(_cause_of, standing)
+        and (findings := against(holdings, made, now)) is not None
+    ):
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
             {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
         )
-        if not (OUT_OF_DATE in found.codes if cause else found.marked):
+        if not (OUT_OF_DATE in findings.codes if cause else findings.marked):
             body = Observation(NO_SALT, ANCESTOR_FAILED, parameters={"input": short(wrong), **cause})
             realm = made.header.realm
-            said.append(
+            records.append(
                 author.write("observation", body, now, subject=(made.id,), outcome="disputed", realm=realm)
             )
-    return tuple(said)
+    return tuple(records)
 
 
-def marked_for_inputs(holdings: Holdings, made: VersionRecord, now: int) -> Soundness:
+def marked_for_inputs(holdings: Holdings, version: VersionRecord, now: int) -> Soundness:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
-    found, inputs = weighed(holdings, made, now), set(map(short, made.body.inputs))
-    said = holdings.get_all(found.ids if found is not None else (), Observation)
-    marks = (r for r in said if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
+    effects, inputs = weighed(holdings, version, now), set(map(short, version.body.inputs))
+    held = holdings.get_all(effects.ids if effects is not None else (), Observation)
+    marks = (r for r in held if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
     return max(map(_cause_of, marks), default=Soundness.SOUND)
 
 
@@ -314,31 +321,31 @@ def _cause_of(observation: AnyRecord) -> Soundness:
     return Soundness.OUT_OF_DATE if says_out_of_date(observation.body) else Soundness.WRONG
 
 
-def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:
+def soundness(holdings: Holdings, version: bytes, now: int) -> Soundness:
     """The state of a version now."""
     return (
         Soundness.OUT_OF_DATE
-        if out_of_date(holdings, made, now)
-        else Soundness(is_wrong(holdings, made, now))
+        if out_of_date(holdings, version, now)
+        else Soundness(is_wrong(holdings, version, now))
     )
 
 
-def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
+def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
     """Whether versions that were made from this version are to be marked now."""
     # Most inputs have no adverse records, and need not be read again for this.
-    if not holdings.adverse_about({made}):
+    if not holdings.adverse_about({version}):
         return False
-    record = holdings.get(made, Actuation)
+    record = holdings.get(version, Actuation)
     if record is None:
         return False
-    found = against(holdings, record, now)
-    return found is not None and found.reaches_on
+    findings = against(holdings, record, now)
+    return findings is not None and findings.reaches_on
 
 
-def _marks_by(holdings: Holdings, author: Author, made: bytes) -> list[VerifiedRecord[Observation]]:
+def _marks_by(holdings: Holdings, author: Author, version: bytes) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
     return [
         r
-        for r in only(Observation, holdings.adverse_about({made}))
+        for r in only(Observation, holdings.adverse_about({version}))
         if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED
     ]

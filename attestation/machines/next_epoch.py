@@ -94,8 +94,8 @@ def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
         elif record.body.code == WITHDRAWN and is_author:
             withdrawn, reason = True, why
         elif record.body.code == PROPOSED and is_author:
-            said = record.body.parameters.get(UNTIL)
-            until = max(until, said) if isinstance(said, int) else until
+            end = record.body.parameters.get(UNTIL)
+            until = max(until, end) if isinstance(end, int) else until
             reason = reason if withdrawn else why or reason
     return Proposal(min(until or ends, ends), reason, withdrawn, declined)
 
@@ -157,7 +157,7 @@ class EpochDrafts:
             if place >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
                 del self._drafts[draft.verified.id]
 
-    def _signed(self) -> list[Draft]:
+    def _fully_signed(self) -> list[Draft]:
         """The drafts that all have signed who have to, the oldest first."""
         newest = self._holdings.newest.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
@@ -166,7 +166,7 @@ class EpochDrafts:
     def chosen(self) -> SignedRecord | None:
         """A draft that is the next epoch, by its signatures and the ballots that are held."""
         newest, ballots = self._holdings.newest, self._holdings.ballots
-        for draft in self._signed():
+        for draft in self._fully_signed():
             if not newest.has_ballots or ballots.commits(draft.verified.id):
                 return draft.record
         return None
@@ -177,28 +177,30 @@ class EpochDrafts:
         Store it durably before it is sent, and ask again.
         """
         epoch, ballots = self._holdings.epoch, self._holdings.ballots
-        ready = {d.verified.id: d for d in self._signed() if d.started <= now + ASK_AHEAD_S}
+        ready = {d.verified.id: d for d in self._fully_signed() if d.started <= now + ASK_AHEAD_S}
         if not ready or ballots.epoch.id != epoch.id:
             return None
         voice = self._voice()
         if voice is None:
             return None
-        said, prepared = ballots.said(self._author.member), ballots.prepared
-        ours = [each for each in prepared if each.epoch in ready and may_commit(said, each, prepared)]
+        stated, prepared = ballots.said(self._author.member), ballots.prepared
+        ours = [
+            choice for choice in prepared if choice.epoch in ready and may_commit(stated, choice, prepared)
+        ]
         if ours:
-            return self._say(voice, "commit", max(ours), now)
-        current = self._ballot(now)
+            return self._sign_choice(voice, "commit", max(ours), now)
+        current = self._current_ballot(now)
         open_now = ballots.opened(current + 1)
-        is_free = said.last < current and not ballots.is_under_way(ready)
+        is_free = stated.last < current and not ballots.is_under_way(ready)
         if is_free and self._opens(current, now) and (preferred := self._preferred(ready, now)) is not None:
             open_now.append(Choice(current, preferred))
         # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
         for choice in sorted(open_now, reverse=True):
             draft = ready.get(choice.epoch)
-            if draft is None or not may_prepare(said, choice, prepared):
+            if draft is None or not may_prepare(stated, choice, prepared):
                 continue
             if self._is_prepared(choice.epoch) or self._is_wanted(draft, now):
-                return self._say(voice, "prepare", choice, now)
+                return self._sign_choice(voice, "prepare", choice, now)
         return None
 
     def _voice(self) -> tuple[Signer, bytes] | None:
@@ -215,9 +217,9 @@ class EpochDrafts:
         if own is None or listed is None:
             return None
         signer = self._author.signer
-        given = [r for r in self._holdings.every(NodeCertificate) if r.member == member]
-        had = {record.body.node for record in given if key_id(record.body.key) == listed}
-        if key_id(own.body.key) != signer.key_id or (had or {r.body.node for r in given}) != {own.body.node}:
+        held = [r for r in self._holdings.every(NodeCertificate) if r.member == member]
+        nodes = {record.body.node for record in held if key_id(record.body.key) == listed}
+        if key_id(own.body.key) != signer.key_id or (nodes or {r.body.node for r in held}) != {own.body.node}:
             return None
         if not epoch.is_voice(member, signer.key_id, own.root_key, own.record):
             return None
@@ -225,9 +227,9 @@ class EpochDrafts:
 
     def wakes_at(self, now: int) -> float | None:
         """When the next ballot begins, if this organization may have something to say in it."""
-        if not self._signed() or not self._holdings.epoch.has_ballots:
+        if not self._fully_signed() or not self._holdings.epoch.has_ballots:
             return None
-        return float(self._holdings.epoch.body.started + (self._by_clock(now) + 1) * BALLOT_S)
+        return float(self._holdings.epoch.body.started + (self._clock_ballot(now) + 1) * BALLOT_S)
 
     def silent_until(self, now: int) -> int | None:
         """When this organization can take part in ballots again; None if it can now.
@@ -236,19 +238,19 @@ class EpochDrafts:
         """
         last = self._holdings.ballots.said(self._author.member).last
         # Members take part up to one ballot after the current one.
-        early = last - 1 - self._ballot(now)
+        early = last - 1 - self._current_ballot(now)
         return self._holdings.epoch.body.started + (last - 1) * BALLOT_S if early > 0 else None
 
-    def _by_clock(self, now: int) -> int:
+    def _clock_ballot(self, now: int) -> int:
         return (now - self._holdings.epoch.body.started) // BALLOT_S
 
-    def _ballot(self, now: int) -> int:
+    def _current_ballot(self, now: int) -> int:
         """The present ballot: that of the clock, or a later one if too few members can still speak in it.
 
         Clocks may have been ahead during a ballot. Their members say nothing in those before, and without them the
         others may be no quorum. So all go on after the ballot that a quorum has not passed yet.
         """
-        ballots, by_clock = self._holdings.ballots, self._by_clock(now)
+        ballots, by_clock = self._holdings.ballots, self._clock_ballot(now)
         lasts = sorted(ballots.said(member).last for member in ballots.epoch.members)
         reached = lasts[ballots.epoch.quorum - 1]
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(lasts)
@@ -259,7 +261,7 @@ class EpochDrafts:
         pause = 1 << min(ballots.pauses(member), PAUSES_MAX)
         is_turn = ballot // len(ballots.epoch.members) % pause == 0
         # Ballots beyond the clock do not become more with time, so nobody has to pause.
-        return ballots.owner(ballot) == member and (is_turn or ballot > self._by_clock(now))
+        return ballots.owner(ballot) == member and (is_turn or ballot > self._clock_ballot(now))
 
     def _preferred(self, ready: Mapping[bytes, Draft], now: int) -> bytes | None:
         """The draft to open a ballot with: the one that a quorum prepared last, else the oldest."""
@@ -276,7 +278,7 @@ class EpochDrafts:
         proposal = proposal_of(self._holdings, draft.verified)
         return not proposal.withdrawn and now < proposal.until
 
-    def _say(self, voice: tuple[Signer, bytes], kind: str, choice: Choice, now: int) -> SignedRecord:
+    def _sign_choice(self, voice: tuple[Signer, bytes], kind: str, choice: Choice, now: int) -> SignedRecord:
         signer, certificate = voice
         form = Commit if kind == "commit" else Prepare
         body = form(

@@ -17,18 +17,18 @@ def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[N
     If an organization has given up a key, certificates by the old key count until it has certified a node with its
     current key. Other members learn of the new certificate over the old connections.
     """
-    given = holdings.every(NodeCertificate)
-    moved_on = {record.member for record in given if is_rooted(record, holdings)}
-    found: list[VerifiedRecord[NodeCertificate]] = []
-    for record in given:
+    certificates = holdings.every(NodeCertificate)
+    moved_on = {record.member for record in certificates if is_rooted(record, holdings)}
+    in_force: list[VerifiedRecord[NodeCertificate]] = []
+    for record in certificates:
         body = record.body
         if record.member not in holdings.epoch.members or not body.not_before <= now < body.not_after:
             continue
         if record.member in moved_on and not is_rooted(record, holdings):
             continue
         if not _is_taken_back(record, holdings, now):
-            found.append(record)
-    return sorted(found, key=_age, reverse=True)
+            in_force.append(record)
+    return sorted(in_force, key=_age, reverse=True)
 
 
 def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
@@ -67,8 +67,8 @@ def _age(record: AnyRecord) -> tuple[int, int, bytes]:
 
 
 def _is_taken_back(certificate: AnyRecord, holdings: Holdings, now: int) -> bool:
-    said = holdings.state.adverse_about({certificate.id})
-    return any(takes_back(each, certificate, {}, now) for each in said)
+    adverse = holdings.state.adverse_about({certificate.id})
+    return any(takes_back(record, certificate, {}, now) for record in adverse)
 
 
 def is_rooted(certificate: AnyRecord, holdings: Holdings) -> bool:

@@ -62,9 +62,9 @@ def question_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Ques
     return holdings.get(intent.body.code.digest, Question) if intent is not None else None
 
 
-def offer_behind(holdings: Holdings, made: VerifiedRecord[Actuation]) -> OfferRecord | None:
+def offer_behind(holdings: Holdings, version: VerifiedRecord[Actuation]) -> OfferRecord | None:
     """The offer under which an answer was made; None for any other version."""
-    intent = holdings.get(made.body.intent, Intent) if is_answer(made.body.asset) else None
+    intent = holdings.get(version.body.intent, Intent) if is_answer(version.body.asset) else None
     return holdings.get(offer_named(intent.body.code.revision), Offer) if intent is not None else None
 
 

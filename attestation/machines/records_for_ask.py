@@ -123,7 +123,9 @@ def gather(
             for record in certificate_of(actuation_id, holdings):
                 take(record)
         lineage = {}
-    states = (made.header.governance for i in inputs if (made := holdings.get(i, Actuation)) is not None)
+    states = (
+        version.header.governance for i in inputs if (version := holdings.get(i, Actuation)) is not None
+    )
     owners = {owner for state in states if state is not None for owner in state.owners}
     for record in holdings.every(OwnerPolicy):
         if record.member in owners and not holdings.state.successors(record):
@@ -131,16 +133,16 @@ def gather(
     needed = keys_needed(holdings, intent, t)
     for voucher in vouchers_for(holdings, needed, t).values():
         take(voucher.record)
-    behind = (i for each in only(Voucher, chosen.values()) for i in each.body.epochs)
-    epochs = {each.id: each for each in holdings.get_all(set(behind), RecognisedEpoch)}
+    behind = (i for voucher in only(Voucher, chosen.values()) for i in voucher.body.epochs)
+    epochs = {epoch.id: epoch for epoch in holdings.get_all(set(behind), RecognisedEpoch)}
     awaited.update(coalition for _, coalition, _ in needed)
     at_hand = _helpful(intent, inputs, owners, chosen, holdings, t)
     usable = (r for r in at_hand if r.authority is None or not holdings.sets_aside(r.authority))
-    helpful = _bearable(usable, intent, holdings, t)
+    helpful = _within_adverse_limit(usable, intent, holdings, t)
     for record in _in_fair_shares(helpful, len(chosen), holdings):
         take(record)
     awaited.update(
-        missing, owners, (key for each in _evidence(chosen) for key in (each.context.code, each.type))
+        missing, owners, (key for body in _evidence(chosen) for key in (body.context.code, body.type))
     )
     awaited.update(group.source for group in intent.body.classes if group.source is not None)
     return RecordsForAsk(chosen, lineage, frozenset(awaited), epochs)
@@ -160,11 +162,11 @@ def _helpful(
         record
         for record in transitions_in(holdings, intent.body)
         # The state of an output follows from the ask alone. So a release that was taken back would still count for it.
-        if record.body.type != "release" or not _names_against(record, intent, holdings, t)
+        if record.body.type != "release" or not _adverse_count(record, intent, holdings, t)
     ]
     return [
         *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
-        *_about_code(intent, holdings, t),
+        *_code_statements(intent, holdings, t),
         *(r for r in transitions if r.member in owners),
         *(
             record
@@ -172,15 +174,15 @@ def _helpful(
                 *_reference_values(chosen, holdings, t),
                 *_endorsements(chosen, intent, holdings, t),
             )
-            if holdings.edition < Edition.THIRD or not _names_against(record, intent, holdings, t)
+            if holdings.edition < Edition.THIRD or not _adverse_count(record, intent, holdings, t)
         ),
         *about,
-        *_found_good(input_ids, holdings),
+        *_favourable_reports(input_ids, holdings),
         *transitions,
     ]
 
 
-def _about_code(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> list[AnyRecord]:
+def _code_statements(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> list[AnyRecord]:
     """The statements in force about the code of an intent. Authors come first, because they limit who can review.
 
     A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
@@ -192,19 +194,21 @@ def _about_code(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> l
             if is_statement(record, t) and covers(record.body, group.asset):
                 held[record.id] = record
                 covered.setdefault(record.id, set()).add(group.asset)
-    found: list[AnyRecord] = []
-    said: dict[tuple[object, ...], set[str]] = {}
+    statements: list[AnyRecord] = []
+    assets_of: dict[tuple[object, ...], set[str]] = {}
     for record in sorted(held.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)):
-        same = said.setdefault((record.authority, record.body.claim, authors_of(record.body)), set())
+        same = assets_of.setdefault((record.authority, record.body.claim, authors_of(record.body)), set())
         if covered[record.id] <= same or holdings.sets_aside(record.id):
             continue
-        if not _names_against(record, intent, holdings, t):
+        if not _adverse_count(record, intent, holdings, t):
             same |= covered[record.id]
-            found.append(record)
-    return found
+            statements.append(record)
+    return statements
 
 
-def _bearable(records: Iterable[AnyRecord], intent: AnyRecord, holdings: Holdings, t: int) -> list[AnyRecord]:
+def _within_adverse_limit(
+    records: Iterable[AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
+) -> list[AnyRecord]:
     """Leave out favourable records that would make votes name too many adverse records.
 
     All favourable records together may cost `NAMES_SPARED` names. Otherwise a member could support an intent, take its
@@ -213,32 +217,32 @@ def _bearable(records: Iterable[AnyRecord], intent: AnyRecord, holdings: Holding
     """
     room = NAMES_SPARED
     looked_at: Counter[str] = Counter()
-    found: list[AnyRecord] = []
+    kept: list[AnyRecord] = []
     for record in {record.id: record for record in records}.values():
         looked_at[record.member] += 1
         names = (
-            _names_against(record, intent, holdings, t)
+            _adverse_count(record, intent, holdings, t)
             if looked_at[record.member] <= RELIED_MAX
             else room + 1
         )
         if names <= room:
             room -= names
-            found.append(record)
-    return found
+            kept.append(record)
+    return kept
 
 
-def _names_against(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: int) -> int:
+def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: int) -> int:
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
     links = chain_of(record.authority, holdings) if record.authority is not None else []
-    rivals = sum(len(holdings.state.rivals(each)) for each in (record, *links))
+    rivals = sum(len(holdings.state.rivals(link)) for link in (record, *links))
     authority = holdings.get(record.authority)
-    whole = {each.id: each for each in (record, authority, *links) if each is not None}
-    candidates, above = adverse_to(whole, holdings)
+    relied = {part.id: part for part in (record, authority, *links) if part is not None}
+    candidates, above = adverse_to(relied, holdings)
     governance = holdings.governance() if candidates else None
     if governance is None:
         return rivals
     speakers = ReportingRights(governance.epoch, governance.taxonomy, governance.observers, above)
-    return rivals + len(weigh_adverse(candidates.values(), intent, None, whole, {}, speakers, t).ids)
+    return rivals + len(weigh_adverse(candidates.values(), intent, None, relied, {}, speakers, t).ids)
 
 
 def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: Holdings) -> list[AnyRecord]:
@@ -267,8 +271,8 @@ def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: 
     """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
     evidence, publishers = _evidence(chosen), holdings.epoch.body.publishers
     published = [r for r in holdings.every(ReferenceValues) if r.member in publishers]
-    software = [r for r in published if any(names_software(r.body, each.context) for each in evidence)]
-    kinds = {each.type for each in evidence}
+    software = [r for r in published if any(names_software(r.body, body.context) for body in evidence)]
+    kinds = {body.type for body in evidence}
     machines = [r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t]
     machines.sort(key=lambda r: (not r.body.roots, -r.header.at))
     return [*software, *machines]
@@ -278,29 +282,31 @@ def _endorsements(
     chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
 ) -> list[VerifiedRecord[Endorsement]]:
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
-    kinds = {each.type for each in _evidence(chosen)} - {"software"}
+    kinds = {body.type for body in _evidence(chosen)} - {"software"}
     authors = {intent.member, *holdings.epoch.body.publishers}
-    found = [
+    held = [
         record
         for record in (holdings.every(Endorsement) if kinds else ())
         if record.member in authors and record.body.type in kinds and t < record.body.not_after
     ]
-    found.sort(key=lambda record: record.header.at, reverse=True)
-    if len(found) <= ENDORSEMENTS_MAX:
-        return found
+    held.sort(key=lambda record: record.header.at, reverse=True)
+    if len(held) <= ENDORSEMENTS_MAX:
+        return held
     from comity.attestation.evidence.needed_endorsements import needed
 
-    device = next(each for each in _evidence(chosen) if each.type in kinds)
-    first = needed(device.type, device.blob, [record.body.blob for record in found])
-    return [found[place] for place in dict.fromkeys((*first, *range(len(found))))][:ENDORSEMENTS_MAX]
+    device = next(body for body in _evidence(chosen) if body.type in kinds)
+    first = needed(device.type, device.blob, [record.body.blob for record in held])
+    return [held[place] for place in dict.fromkeys((*first, *range(len(held))))][:ENDORSEMENTS_MAX]
 
 
 def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) -> bool:
     """Whether one of some records is an approval under a credential that this member has set aside."""
     headers = (record.header for record in records)
     return any(
-        each.outcome == "approved" and each.authority is not None and holdings.sets_aside(each.authority)
-        for each in headers
+        header.outcome == "approved"
+        and header.authority is not None
+        and holdings.sets_aside(header.authority)
+        for header in headers
     )
 
 
@@ -311,18 +317,18 @@ def chain_of(credential: bytes | None, holdings: Holdings) -> list[VerifiedRecor
 
 def certificate_of(actuation_id: bytes, holdings: Holdings) -> list[AnyRecord]:
     """An actuation and the records that check it. Records that are not held are left out."""
-    found, _ = lineage_of((actuation_id,), holdings.get)
-    return list(found.values()) if is_a(found.get(actuation_id), Actuation) else []
+    lineage, _ = lineage_of((actuation_id,), holdings.get)
+    return list(lineage.values()) if is_a(lineage.get(actuation_id), Actuation) else []
 
 
 def certificate_records(holdings: Holdings, actuation: bytes) -> list[SignedRecord]:
     """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
-    found: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
-    for record in tuple(found.values()):
+    records: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
+    for record in tuple(records.values()):
         if record.authority is not None:
             for authority in authorities(holdings, record.authority):
-                found[authority.id] = authority
-    return [found[i].record for i in sorted(found)]
+                records[authority.id] = authority
+    return [records[i].record for i in sorted(records)]
 
 
 def authorities(holdings: Holdings, record_id: bytes) -> list[AnyRecord]:
@@ -355,20 +361,20 @@ def _observations(subjects: Iterable[bytes], holdings: Holdings) -> list[Verifie
     ]
 
 
-def _found_good(input_ids: Iterable[bytes], holdings: Holdings) -> list[AnyRecord]:
+def _favourable_reports(input_ids: Iterable[bytes], holdings: Holdings) -> list[AnyRecord]:
     """The favourable observations and verifications of inputs, without those that were revoked.
 
     A revoked record would cost each vote one of its names for adverse records.
     """
-    found: list[AnyRecord] = [
+    reports: list[AnyRecord] = [
         record
         for subject in input_ids
         for record in holdings.about(subject)
         if isinstance(record.body, Observation | Verification) and not record.is_adverse()
     ]
-    against = holdings.adverse_about({record.id for record in found})
+    against = holdings.adverse_about({record.id for record in reports})
     gone = {subject for r in against if r.header.kind == "revocation" for subject in r.header.subject}
-    return [record for record in found if record.id not in gone]
+    return [record for record in reports if record.id not in gone]
 
 
 def votes_wait_s(attached: Sized) -> float:

@@ -103,7 +103,8 @@ def release(
         approvals: the approvals of the version itself on which the copy rests.
     """
     named = {
-        f"approval_{number}": each.hex() for number, each in enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
+        f"approval_{number}": approval.hex()
+        for number, approval in enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
     }
     body = Observation(salt=NO_SALT, claim=claim, parameters={MEMBER: member, **named})
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
@@ -123,25 +124,25 @@ def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
 
 
 def back_to_copy(
-    holdings: Holdings, made: VerifiedRecord[Actuation], member: str
+    holdings: Holdings, newest: VerifiedRecord[Actuation], member: str
 ) -> list[VerifiedRecord[Actuation]]:
     """The versions from one back to the newest that a member can have. Empty if it has none.
 
     Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
     """
-    if member == made.member or not _is_checked(holdings, made, member):
-        return [made]
-    found: list[VerifiedRecord[Actuation]] = []
-    for version in chain([made], versions_before(holdings, made)):
-        found.append(version)
+    if member == newest.member or not _needs_own_approval(holdings, newest, member):
+        return [newest]
+    versions: list[VerifiedRecord[Actuation]] = []
+    for version in chain([newest], versions_before(holdings, newest)):
+        versions.append(version)
         if released(holdings, version, member) is not None and "rolled_back" not in taken_back(
             holdings, version
         ):
-            return found
+            return versions
     return []
 
 
-def _is_checked(holdings: Holdings, made: VerifiedRecord[Actuation], member: str) -> bool:
+def _needs_own_approval(holdings: Holdings, version: VerifiedRecord[Actuation], member: str) -> bool:
     """Whether a member gets a version only with an approval of its own, by the policy here or by the writer's word.
 
     Another coalition of the writer may ask for it. A version exists just before its store says that it waits, so the
@@ -149,36 +150,36 @@ def _is_checked(holdings: Holdings, made: VerifiedRecord[Actuation], member: str
     """
     governance = holdings.governance()
     policies = [bundle.policy for bundle in governance.bundles] if governance is not None else []
-    if checks_versions(policies, made.header.governance, member):
+    if checks_versions(policies, version.header.governance, member):
         return True
     return any(
-        {member, EVERYBODY} & {*recipients_waited_for(holdings, version)}
-        for version in _with_previous(holdings, made)
+        {member, EVERYBODY} & {*recipients_waited_for(holdings, recent)}
+        for recent in _with_previous(holdings, version)
     )
 
 
-def _with_previous(holdings: Holdings, made: VerifiedRecord[Actuation]) -> list[VerifiedRecord[Actuation]]:
-    return [made, *holdings.get_all([made.body.previous], Actuation)]
+def _with_previous(holdings: Holdings, version: VerifiedRecord[Actuation]) -> list[VerifiedRecord[Actuation]]:
+    return [version, *holdings.get_all([version.body.previous], Actuation)]
 
 
-def words_on_waiting(holdings: Holdings, made: VerifiedRecord[Actuation]) -> Iterator[AnyRecord]:
+def words_on_waiting(holdings: Holdings, newest: VerifiedRecord[Actuation]) -> Iterator[AnyRecord]:
     """The records by which a reader knows that a version, or the one before it, has waited."""
-    for version in _with_previous(holdings, made):
+    for version in _with_previous(holdings, newest):
         for record in only(Observation, holdings.about(version.id)):
             if (record.member, record.body.claim) == (version.member, COPY_WAITS):
                 yield from (version, record)
 
 
-def recipients_waited_for(holdings: Holdings, made: AnyRecord) -> list[str]:
+def recipients_waited_for(holdings: Holdings, version: AnyRecord) -> list[str]:
     """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
-    return recipients(holdings, made, COPY_WAITS)
+    return recipients(holdings, version, COPY_WAITS)
 
 
-def recipients(holdings: Holdings, made: AnyRecord, claim: str = RELEASED_TO) -> list[str]:
+def recipients(holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO) -> list[str]:
     """The members, or `EVERYBODY`, that the writer's node names in its records of copies of a version."""
-    said = (each for each in only(Observation, holdings.about(made.id)) if each.body.claim == claim)
-    own = (each for each in said if (each.member, each.role) == (made.member, made.role))
-    return sorted({str(each.body.parameters.get(MEMBER)) for each in own})
+    copies = (copy for copy in only(Observation, holdings.about(version.id)) if copy.body.claim == claim)
+    own = (copy for copy in copies if (copy.member, copy.role) == (version.member, version.role))
+    return sorted({str(copy.body.parameters.get(MEMBER)) for copy in own})
 
 
 def answers(
@@ -194,7 +195,7 @@ def answers(
             stands, then = _stands(holdings, observation, t), observation.header.at
         elif observation.header.outcome == "approved" and _is_for(observation, member):
             stands, then = (
-                observation.body.shown == made.body.content.digest and _holds(holdings, observation, t),
+                observation.body.shown == made.body.content.digest and _is_in_force(holdings, observation, t),
                 t,
             )
         else:
@@ -207,28 +208,30 @@ def classes_for_version(
     holdings: Holdings,
     governance: Governance,
     credential: bytes | None,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     t: int,
 ) -> tuple[str, ...]:
     """The classes in which a credential may approve one version. Only people of the writer's organization may."""
     held = Chain(tuple(chain_of(credential, holdings)))
-    is_own = is_person(held) and all(link.member == made.member for link in held.links)
-    return _classes(holdings, governance, credential, made, t) if is_own else ()
+    is_own = is_person(held) and all(link.member == version.member for link in held.links)
+    return _approver_classes(holdings, governance, credential, version, t) if is_own else ()
 
 
 def lacking(
-    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation], member: str, t: int
+    holdings: Holdings, governance: Governance, version: VerifiedRecord[Actuation], member: str, t: int
 ) -> ReleaseNeeds:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count."""
-    if out_of_date(holdings, made.id, t):
-        return ReleaseNeeds(out_of_date=(made.body.asset,))
+    if out_of_date(holdings, version.id, t):
+        return ReleaseNeeds(out_of_date=(version.body.asset,))
     policies = [bundle.policy for bundle in governance.bundles]
-    state = made.header.governance
-    of_answer = approvals_under(holdings, offer_behind(holdings, made))
+    state = version.header.governance
+    of_answer = approvals_under(holdings, offer_behind(holdings, version))
     if state is None or not (of_answer or any(policy.releases for policy in policies)):
         return ReleaseNeeds()
     # A version is also released as what its asset is today.
-    today = (rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(made.body.asset)))
+    today = (
+        rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(version.body.asset))
+    )
     classes = tuple(sorted({*state.data_classes, *today}))
     terms = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
     terms = Releasable(
@@ -238,18 +241,20 @@ def lacking(
     )
     heard = [
         record
-        for record in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
+        for record in agreements(holdings, holdings.about(subject_of(version.body.asset)), t)
         if _is_for(record, member)
     ]
     people = (record.authority for record in heard if record.role == "subject")
-    approved = {name for person in people for name in _classes(holdings, governance, person, made, t)}
+    approved = {
+        name for person in people for name in _approver_classes(holdings, governance, person, version, t)
+    }
     approved -= set(terms.each_version)
-    for record, given in answers(holdings, governance, made, member, t) if terms.each_version else ():
-        approved.update(given if record.body.claim == RELEASED_TO else ())
+    for record, names in answers(holdings, governance, version, member, t) if terms.each_version else ():
+        approved.update(names if record.body.claim == RELEASED_TO else ())
     agreed = {record.member for record in heard if _is_of_organization(governance, record)}
-    transitions = _transitions(holdings, made.body.asset, state.purpose, t)
+    transitions = _transitions(holdings, version.body.asset, state.purpose, t)
     agreed |= {record.member for record in transitions if record.body.type == "release"} | {
-        made.member,
+        version.member,
         member,
     }
     return ReleaseNeeds(
@@ -273,7 +278,7 @@ def agreements(
         if (
             observation.body.claim == RELEASED_TO
             and observation.header.outcome == "approved"
-            and _holds(holdings, observation, t)
+            and _is_in_force(holdings, observation, t)
         ):
             yield observation
 
@@ -306,7 +311,7 @@ def is_let_go(holdings: Holdings, governance: Governance, answer: VerifiedRecord
     for record in only(Observation, holdings.about(answer.id)):
         if (record.body.claim, record.header.outcome, record.role) != (LET_GO, "approved", "subject"):
             continue
-        if not _holds(holdings, record, t):
+        if not _is_in_force(holdings, record, t):
             continue
         if may_let_go(holdings, governance, record.authority, answer, t):
             return True
@@ -322,7 +327,7 @@ def _is_for(record: AnyRecord, member: str) -> bool:
     )
 
 
-def _holds(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> bool:
+def _is_in_force(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> bool:
     """Whether an agreement has not ended, and neither it nor the authority over its key was taken back."""
     if not record.header.at <= t < record.body.not_after:
         return False
@@ -333,8 +338,9 @@ def _holds(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> b
 def _stands(holdings: Holdings, record: AnyRecord, t: int) -> bool:
     above = chain_of(record.authority, holdings)
     return not any(
-        each.header.kind == "revocation" or (isinstance(each.body, Suspension) and t < each.body.until)
-        for each in holdings.adverse_about({record.id, *(link.id for link in above)})
+        adverse.header.kind == "revocation"
+        or (isinstance(adverse.body, Suspension) and t < adverse.body.until)
+        for adverse in holdings.adverse_about({record.id, *(link.id for link in above)})
     )
 
 
@@ -342,15 +348,15 @@ def _is_of_organization(governance: Governance, record: AnyRecord) -> bool:
     return record.header.key in governance.epoch.organization_keys(record.member)
 
 
-def _classes(
+def _approver_classes(
     holdings: Holdings,
     governance: Governance,
     credential: bytes | None,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     t: int,
 ) -> tuple[str, ...]:
     """The classes of authority for which a credential approves. Nobody approves copies of their own work."""
-    state, intent = made.header.governance, holdings.get(made.body.intent, Intent)
+    state, intent = version.header.governance, holdings.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:
         return ()
     links = {link.id: link for link in chain_of(credential, holdings)}
@@ -360,7 +366,7 @@ def _classes(
     requester = Chain(tuple(chain_of(intent.body.credential, holdings)))
     if held.subjects & requester.subjects or held.keys & requester.keys:
         return ()
-    beyond = bound_problem(held, "approve", made.body.asset, state.realm, state.purpose)
+    beyond = bound_problem(held, "approve", version.body.asset, state.realm, state.purpose)
     return held.classes if beyond is None else ()
 
 
@@ -368,17 +374,21 @@ def _transitions(
     holdings: Holdings, asset: str, purpose: str, t: int
 ) -> Iterator[VerifiedRecord[Transition]]:
     """The transitions that hold for an asset at t."""
-    held = {each.id: each for each in holdings.every(Transition)}
+    by_id = {record.id: record for record in holdings.every(Transition)}
     return (
-        each
-        for each in transitions_for(asset, purpose, held, holdings.epoch, t)
-        if _stands(holdings, each, t)
+        record
+        for record in transitions_for(asset, purpose, by_id, holdings.epoch, t)
+        if _stands(holdings, record, t)
     )
 
 
 def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
     """Whether an owner agrees at t that its data cross into another coalition, into all assets of a pattern."""
-    found = (
-        each for each in _transitions(holdings, asset, purpose, t) if pattern_within(asset, each.body.asset)
+    covering = (
+        record
+        for record in _transitions(holdings, asset, purpose, t)
+        if pattern_within(asset, record.body.asset)
     )
-    return any((each.member, each.body.type, each.body.to) == (owner, "cross", to) for each in found)
+    return any(
+        (record.member, record.body.type, record.body.to) == (owner, "cross", to) for record in covering
+    )

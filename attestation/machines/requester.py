@@ -513,7 +513,7 @@ class Requester:
             return ()
         return self._permit(tracked, permitted)
 
-    def _permit(self, tracked: TrackedIntent, result: PermittedByQuorum) -> tuple[Effect, ...]:
+    def _permit(self, tracked: TrackedIntent, permitted: PermittedByQuorum) -> tuple[Effect, ...]:
         ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Permit(
@@ -523,13 +523,13 @@ class Requester:
             t=ask.body.t,
             scope=epoch.coalition,
             epoch=epoch.id,
-            claims=result.claims,
-            votes=tuple(sorted(vote.id for vote in result.votes)),
-            expires=result.expires,
+            claims=permitted.claims,
+            votes=tuple(sorted(vote.id for vote in permitted.votes)),
+            expires=permitted.expires,
         )
         tracked.permit = self._sign(tracked, body, body.t)
         self._holdings.hold(tracked.permit)
-        judgements = (judgement for vote in result.votes for judgement in vote.body.judgements)
+        judgements = (judgement for vote in permitted.votes for judgement in vote.body.judgements)
         causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
         tracked.causes = union(tuple(causes))
         tracked.needs = ()
@@ -546,7 +546,7 @@ class Requester:
         self._holdings.hold(tracked.permit)
         return (StoreOwn((tracked.permit.record,)),)
 
-    def _refuse(self, tracked: TrackedIntent, result: RefusedByQuorum) -> tuple[Effect, ...]:
+    def _refuse(self, tracked: TrackedIntent, refused: RefusedByQuorum) -> tuple[Effect, ...]:
         ask = tracked.last_ask()
         epoch = self._holdings.epoch
         body = Refusal(
@@ -556,11 +556,11 @@ class Requester:
             t=ask.body.t,
             scope=epoch.coalition,
             epoch=epoch.id,
-            votes=tuple(sorted(vote.id for vote in result.votes)),
+            votes=tuple(sorted(vote.id for vote in refused.votes)),
         )
         tracked.refusal = self._sign(tracked, body, body.t)
         self._holdings.hold(tracked.refusal)
-        tracked.causes, tracked.needs = result.causes, ()
+        tracked.causes, tracked.needs = refused.causes, ()
         stored = (*tracked.signed_votes(), tracked.refusal.record)
         return (StoreOwn(stored), *self._settle(tracked, "refused"))
 
@@ -572,14 +572,14 @@ class Requester:
         )
 
     def _defer(
-        self, now: float, tracked: TrackedIntent, result: Undecided, quorum: int
+        self, now: float, tracked: TrackedIntent, undecided: Undecided, quorum: int
     ) -> tuple[Effect, ...]:
         """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires."""
-        tracked.causes, tracked.needs = result.causes, result.needs
+        tracked.causes, tracked.needs = undecided.causes, undecided.needs
         if tracked.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
             return self._expire(tracked)
-        standing: Standing = "held" if len(result.votes) < quorum else "deferred"
+        standing: Standing = "held" if len(undecided.votes) < quorum else "deferred"
         lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
         # This ends the intent even if all members have voted and no news ever arrives.
         timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]

@@ -73,19 +73,19 @@ def columns_withheld(
 def _withheld(
     holdings: Holdings,
     governance: Governance,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
 ) -> set[str]:
     """The columns of a version that any policy of a governance withholds."""
     outcomes = (
-        _outcomes(holdings, governance, made, intent, ()) if governance.governs(made.body.asset) else ()
+        _outcomes(holdings, governance, version, intent, ()) if governance.governs(version.body.asset) else ()
     )
-    return _columns_outside(outcomes, made)
+    return _columns_outside(outcomes, version)
 
 
-def _columns_outside(outcomes: Iterable[Outcome], made: VerifiedRecord[Actuation]) -> set[str]:
+def _columns_outside(outcomes: Iterable[Outcome], version: VerifiedRecord[Actuation]) -> set[str]:
     return {
-        name for outcome in outcomes for name in columns_outside(outcome.extent, made.body.content.columns)
+        name for outcome in outcomes for name in columns_outside(outcome.extent, version.body.content.columns)
     }
 
 
@@ -101,7 +101,7 @@ class StricterRules:
 def stricter_since(
     holdings: Holdings,
     governance: Governance,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
 ) -> StricterRules:
@@ -111,46 +111,48 @@ def stricter_since(
     if is_same and not owners_with_new_rules(holdings, intent, permit):
         return StricterRules()
     earlier = governance if is_same else holdings.governance_at(epoch)
-    now = _outcomes(holdings, governance, made, intent, _owners_rules(holdings, intent))
-    then = _outcomes(holdings, earlier, made, intent, _rules_relied_on(holdings, permit)) if earlier else []
-    columns = _columns_outside(now, made) - _columns_outside(then, made)
-    columns |= _no_longer_listed(governance, earlier, made, intent)
-    met = [obligation for outcome in then for obligation in _by_column(outcome, made)]
-    wanted = (obligation for outcome in now for obligation in _by_column(outcome, made))
+    now = _outcomes(holdings, governance, version, intent, _owners_rules(holdings, intent))
+    then = (
+        _outcomes(holdings, earlier, version, intent, _rules_relied_on(holdings, permit)) if earlier else []
+    )
+    columns = _columns_outside(now, version) - _columns_outside(then, version)
+    columns |= _no_longer_listed(governance, earlier, version, intent)
+    met = [obligation for outcome in then for obligation in _by_column(outcome, version)]
+    wanted = (obligation for outcome in now for obligation in _by_column(outcome, version))
     return StricterRules(
         _refuses(now) and not _refuses(then),
-        tuple(name for name in made.body.content.columns if name in columns),
-        union(tuple(one for one in wanted if not any(_meets(other, one) for other in met))),
+        tuple(name for name in version.body.content.columns if name in columns),
+        union(tuple(new for new in wanted if not any(_meets(old, new) for old in met))),
     )
 
 
 def would_withhold(
     holdings: Holdings,
     governance: Governance,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
 ) -> bool:
     """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
-    outcomes = _outcomes(holdings, governance, made, intent, ())
-    obligations = [obligation for outcome in outcomes for obligation in _by_column(outcome, made)]
-    columns = _columns_outside(outcomes, made) | _no_longer_listed(governance, None, made, intent)
+    outcomes = _outcomes(holdings, governance, version, intent, ())
+    obligations = [obligation for outcome in outcomes for obligation in _by_column(outcome, version)]
+    columns = _columns_outside(outcomes, version) | _no_longer_listed(governance, None, version, intent)
     return bool(_refuses(outcomes) or obligations or columns)
 
 
 def _no_longer_listed(
     governance: Governance,
     earlier: Governance | None,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
 ) -> set[str]:
     """The columns that a policy's list of columns leaves out today. It stands in for those that no step declares."""
 
     def listed(by: Governance) -> set[bytes]:
-        return set(map(column_key, columns_listed(by, made.body.asset)))
+        return set(map(column_key, columns_listed(by, version.body.asset)))
 
     now, then = listed(governance), listed(earlier) if earlier is not None else set[bytes]()
-    is_declared = any(group.columns for group in intent.body.classes if group.asset == made.body.asset)
-    unlisted = {name for name in made.body.content.columns if now and column_key(name) not in now}
+    is_declared = any(group.columns for group in intent.body.classes if group.asset == version.body.asset)
+    unlisted = {name for name in version.body.content.columns if now and column_key(name) not in now}
     return {name for name in unlisted if not is_declared or column_key(name) in then}
 
 
@@ -167,9 +169,9 @@ def _refuses(outcomes: Iterable[Outcome]) -> bool:
     return any(outcome.mode is Mode.REFUSE for outcome in outcomes)
 
 
-def _by_column(outcome: Outcome, made: VerifiedRecord[Actuation]) -> Iterator[Obligation]:
+def _by_column(outcome: Outcome, version: VerifiedRecord[Actuation]) -> Iterator[Obligation]:
     """The obligations without their periods, and a replacement once for each column that the version has."""
-    present = {column_as_written(name).casefold() for name in made.body.content.columns}
+    present = {column_as_written(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
         parameters = {name: value for name, value in obligation.parameters.items() if name != PERIOD}
         if obligation.code not in REPLACEMENTS or not present:
@@ -214,25 +216,28 @@ def owners_with_new_rules(
 def _outcomes(
     holdings: Holdings,
     governance: Governance,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
     owners: Iterable[VerifiedRecord[OwnerPolicy]],
 ) -> list[Outcome]:
     """The outcomes for a version of all policies of a governance, and of some owners' rules."""
-    bundles, state = governance.bundles, made.header.governance
+    bundles, state = governance.bundles, version.header.governance
     if state is None:
         return []
     classing = next(
-        (bundle for bundle in bundles if bundle.rule_for(made.body.asset) is not None), bundles[0]
+        (bundle for bundle in bundles if bundle.rule_for(version.body.asset) is not None), bundles[0]
     )
     to_evaluate = [(bundle.rules, bundle) for bundle in bundles]
     to_evaluate += [(compile_rules(rules.body.rules), classing) for rules in owners if rules.body.rules]
     outcomes = (
-        evaluate(rules, _request(holdings, governance, bundle, made, intent, state))
+        evaluate(rules, _request(holdings, governance, bundle, version, intent, state))
         for rules, bundle in to_evaluate
     )
     notes = [
-        note for group in intent.body.classes if group.asset == made.body.asset for note in group.column_notes
+        note
+        for group in intent.body.classes
+        if group.asset == version.body.asset
+        for note in group.column_notes
     ]
     return [with_copies(outcome, notes) for outcome in outcomes if not isinstance(outcome, PolicyFault)]
 
@@ -241,30 +246,30 @@ def _request(
     holdings: Holdings,
     governance: Governance,
     bundle: CompiledPolicy,
-    made: VerifiedRecord[Actuation],
+    version: VerifiedRecord[Actuation],
     intent: VerifiedRecord[Intent],
     state: GovernanceState,
 ) -> PolicyRequest:
     """The facts of a version, as one policy classes them."""
-    asset, columns, purpose = made.body.asset, made.body.content.columns, state.purpose
+    asset, columns, purpose = version.body.asset, version.body.content.columns, state.purpose
     links = tuple(chain_of(intent.body.credential, holdings))
     labels = labels_of(governance, state.column_classes, columns, asset)
     classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
     code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
     if governance.edition >= Edition.FOURTH:
         code = AssumedNeeds(reviews=frozenset((name, "") for name in classes)).reviewed(
-            made.member, state.owners
+            version.member, state.owners
         )
     rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
     classed = {column.name: column.column_class for column in rule.columns} if rule is not None else {}
     return PolicyRequest(
         subject=intent.body.requester,
-        member=made.member,
+        member=version.member,
         kind=Chain(links).own.subject_kind if links else "automation",
         classes=state.authority_classes,
         class_parents={c.name: c.within for c in governance.taxonomy.classes if c.within is not None},
         asset=asset,
-        writer=made.member,
+        writer=version.member,
         realm=state.realm,
         data_classes=(rule.data_class,) if rule is not None else state.data_classes,
         rows_by=rule.rows_by if rule is not None else "",

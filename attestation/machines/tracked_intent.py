@@ -106,7 +106,7 @@ class TrackedIntent:
 
     def is_outdated(self, epoch: bytes) -> bool:
         """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""
-        return self.ask is not None and all(said.epoch != epoch for said in self.ask.body.epochs)
+        return self.ask is not None and all(scope.epoch != epoch for scope in self.ask.body.epochs)
 
     def signed_votes(self) -> tuple[SignedRecord, ...]:
         """The votes on the last ask, including votes that no decision rests on: people are shown them all."""

@@ -69,19 +69,19 @@ class VoucherChecker:
         self.missing.update(lacking)
         certificates = Certificates(relied)
         for version in crossing.versions:
-            found = read_input(version, certificates, governance.epochs, governance.edition)
-            if isinstance(found, Finding):
-                return found
+            checked = read_input(version, certificates, governance.epochs, governance.edition)
+            if isinstance(checked, Finding):
+                return checked
             # Its owners may not have seen this version yet, and then its own mark is still to come.
-            if any(is_wrong(holdings, each, self._t) for each in (version, *found.actuation.body.inputs)):
-                return refuse("version_unsound", **version_named(found.actuation))
-            own = stated(holdings, governance, found)
+            if any(is_wrong(holdings, i, self._t) for i in (version, *checked.actuation.body.inputs)):
+                return refuse("version_unsound", **version_named(checked.actuation))
+            state = stated(holdings, governance, checked)
             # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
             columns = crossing.state.column_classes
-            if msgspec.structs.replace(own, column_classes=columns) != crossing.state or not covers(
-                crossing.state, own
+            if msgspec.structs.replace(state, column_classes=columns) != crossing.state or not covers(
+                crossing.state, state
             ):
-                return refuse("state_differs", **version_named(found.actuation))
+                return refuse("state_differs", **version_named(checked.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
         for owner in self.not_agreeing(crossing.versions, crossing.state.owners, destination):
             lack = self.voucher_lacking(crossing.versions, owner)
@@ -91,7 +91,7 @@ class VoucherChecker:
     def voucher_lacking(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:
         """A missing voucher behind a stand-in. Without it, nobody here knows what its owners agree to."""
         behind = self._vouchers_behind(versions) if stands_for(owner) else ()
-        return next((it for name, it in behind if name == owner and isinstance(it, Finding)), None)
+        return next((lack for name, lack in behind if name == owner and isinstance(lack, Finding)), None)
 
     def not_agreeing(self, versions: tuple[bytes, ...], owners: Iterable[str], to: Destination) -> list[str]:
         """The owners of some versions that have not agreed to a destination. The carrier agrees by asking."""
@@ -103,7 +103,7 @@ class VoucherChecker:
         if stands_for(owner) and not was_member(self._governance.epochs.values(), owner):
             behind = [voucher for name, voucher in self._vouchers_behind(versions) if name == owner]
             return bool(behind) and all(
-                isinstance(each, AcceptedVoucher) and _allows(each, to) for each in behind
+                isinstance(voucher, AcceptedVoucher) and _allows(voucher, to) for voucher in behind
             )
         if (owner, to) not in self._agrees:
             self._agrees[owner, to] = lets_cross(self._holdings, owner, to.to, to.asset, to.purpose, self._t)
@@ -112,16 +112,20 @@ class VoucherChecker:
     def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
         """The stand-ins that own some versions, each with the vouchers of its crossings."""
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
-        made = ((each, self._holdings.get(each, Actuation)) for each in versions)
-        steps = frozenset((it.body.intent, it.body.asset, _has_stand_in(it)) if it else i for i, it in made)
+        records = ((version, self._holdings.get(version, Actuation)) for version in versions)
+        steps = frozenset(
+            (held.body.intent, held.body.asset, _has_stand_in(held)) if held else i for i, held in records
+        )
         if steps not in self._below:
-            found: dict[object, _CrossingVoucher] = {}
+            distinct: dict[object, _CrossingVoucher] = {}
             for owner, asset, key in self._crossed_behind(versions):
-                it = self._voucher(key, asset) if key else None
-                found[owner, it.record.id if isinstance(it, AcceptedVoucher) else it is None] = owner, it
-            self._below[steps] = list(found.values())
-        held = (it.record for _, it in self._below[steps] if isinstance(it, AcceptedVoucher))
-        self.vouchers |= {each.id: each.record for each in held}
+                voucher = self._voucher(key, asset) if key else None
+                distinct[
+                    owner, voucher.record.id if isinstance(voucher, AcceptedVoucher) else voucher is None
+                ] = owner, voucher
+            self._below[steps] = list(distinct.values())
+        held = (voucher.record for _, voucher in self._below[steps] if isinstance(voucher, AcceptedVoucher))
+        self.vouchers |= {record.id: record.record for record in held}
         return self._below[steps]
 
     def _voucher(self, key: Key, asset: str) -> AcceptedVoucher | Finding:
@@ -129,49 +133,49 @@ class VoucherChecker:
         carrier, coalition, _ = key
         if carrier not in self._standing:
             standing = reversed(list(standing_vouchers(self._holdings, carrier, self._t)))
-            self._standing[carrier] = {covered: each for each in standing for covered in each.covered()}
-        if (found := self._standing[carrier].get(key)) is not None:
-            return found
+            self._standing[carrier] = {covered: held for held in standing for covered in held.covered()}
+        if (voucher := self._standing[carrier].get(key)) is not None:
+            return voucher
         if (recognition := self._governance.recognitions(self._t).get(coalition)) is None:
             return defer("input_not_vouched", input=asset)
         return defer("voucher_missing", input=asset, coalition=recognition.name, member=carrier)
 
     def _crossed_behind(self, versions: tuple[bytes, ...]) -> list[tuple[str, str, Key | None]]:
         """The stand-in, output and key of the ancestors' crossings. If an ancestor is missing, none is known."""
-        found, ahead, is_whole = list[tuple[str, str, Key | None]](), list(versions), True
+        crossed, ahead, is_whole = list[tuple[str, str, Key | None]](), list(versions), True
         seen: set[object] = set(versions)
         while ahead:
-            made = self._holdings.get(version := ahead.pop(), Actuation)
-            if made is not None and not _has_stand_in(made):
+            record = self._holdings.get(version := ahead.pop(), Actuation)
+            if record is not None and not _has_stand_in(record):
                 continue
-            intent = self._holdings.get(made.body.intent, Intent) if made is not None else None
-            if made is None or intent is None:
+            intent = self._holdings.get(record.body.intent, Intent) if record is not None else None
+            if record is None or intent is None:
                 self.missing.add(version)
                 is_whole = False
-            elif (intent.id, made.body.asset) not in seen:
-                seen.add((intent.id, made.body.asset))
-                for group in classes_behind(intent.body, made.body.asset):
-                    ahead += (each for each in group.all_inputs() if each not in seen)
+            elif (intent.id, record.body.asset) not in seen:
+                seen.add((intent.id, record.body.asset))
+                for group in classes_behind(intent.body, record.body.asset):
+                    ahead += (input_id for input_id in group.all_inputs() if input_id not in seen)
                     seen.update(group.all_inputs())
                     for crossing in group.crossings:
                         key = key_of(intent, group, crossing)
                         owners = filter(stands_for, crossing.state.owners)
-                        found += (
+                        crossed += (
                             (o, group.asset, key if key and stands_for(o, key[1]) else None) for o in owners
                         )
-        return found if is_whole else []
+        return crossed if is_whole else []
 
 
-def _has_stand_in(made: VerifiedRecord[Actuation]) -> bool:
-    return made.header.governance is not None and any(map(stands_for, made.header.governance.owners))
+def _has_stand_in(version: VerifiedRecord[Actuation]) -> bool:
+    return version.header.governance is not None and any(map(stands_for, version.header.governance.owners))
 
 
 def _allows(voucher: AcceptedVoucher, wanted: Destination) -> bool:
     return any(
-        each.to == wanted.to
-        and pattern_within(wanted.asset, each.asset)
-        and each.purpose in ("", wanted.purpose)
-        for each in voucher.record.body.statement.onward
+        onward.to == wanted.to
+        and pattern_within(wanted.asset, onward.asset)
+        and onward.purpose in ("", wanted.purpose)
+        for onward in voucher.record.body.statement.onward
     )
 
 
@@ -186,24 +190,26 @@ def decline_of(
         return DeclineFrame("epoch_other", f"this node is in epoch {epoch.number}")
     if not now < statement.not_after <= now + VOUCHER_S:
         return DeclineFrame("clock", f"the voucher would end {statement.not_after - now} s from this clock")
-    count = sum(len(each.versions) for each in crossings)
+    count = sum(len(crossing.versions) for crossing in crossings)
     is_whole = count <= VOUCHED_MAX and statement.entries == tuple(
-        each.entry(statement.to) for each in crossings
+        crossing.entry(statement.to) for crossing in crossings
     )
     if not is_whole or statement.carrier not in epoch.members:
         return DeclineFrame(
             "not_vouched", "the statement is not about these crossings, or its carrier is no member"
         )
-    examiner = VoucherChecker(holdings, governance, statement.carrier, now)
-    objections = [found.cause.code for each in crossings if (found := examiner.objection(each, statement.to))]
+    checker = VoucherChecker(holdings, governance, statement.carrier, now)
+    objections = [
+        finding.cause.code for crossing in crossings if (finding := checker.objection(crossing, statement.to))
+    ]
     objections += (
         "owner_not_agreed"
-        for each in crossings
+        for crossing in crossings
         for onward in statement.onward
-        if examiner.not_agreeing(each.versions, each.state.owners, onward)
+        if checker.not_agreeing(crossing.versions, crossing.state.owners, onward)
     )
-    if objections and examiner.missing:
-        return DeclineFrame("records_missing", missing=tuple(sorted(examiner.missing))[:LACKED_IDS_MAX])
+    if objections and checker.missing:
+        return DeclineFrame("records_missing", missing=tuple(sorted(checker.missing))[:LACKED_IDS_MAX])
     return DeclineFrame("not_vouched", objections[0]) if objections else None
 
 
