@@ -150,22 +150,22 @@ class ApiAccess:
         finally:
             self._open -= 1
 
-    def caller(self, given: bytes) -> Caller | Problem:
+    def caller(self, bearer: bytes) -> Caller | Problem:
         """The caller with a token, or the reason why there is none. Every token is compared in constant time."""
-        found: Caller | Problem = _TOKEN_WRONG
+        caller: Caller | Problem = _TOKEN_WRONG
         for role, token in self._tokens.items():
-            if hmac.compare_digest(given, token):
-                found = Caller(role)
-        return found
+            if hmac.compare_digest(bearer, token):
+                caller = Caller(role)
+        return caller
 
 
 def _token_in(scope: Scope) -> bytes:
     """The token of a request; empty if it has none."""
-    given = b""
+    token = b""
     for name, value in scope["headers"]:
         if name == b"authorization" and value.startswith(_SCHEME):
-            given = value.removeprefix(_SCHEME)
-    return given
+            token = value.removeprefix(_SCHEME)
+    return token
 
 
 class Replay:

@@ -80,13 +80,13 @@ async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
     return await call.kept(lambda: getattr(call, form.tool)(_arguments(form.tool, form.arguments)))
 
 
-def _arguments(tool: str, given: dict[str, Any]) -> Any:
+def _arguments(tool: str, arguments: dict[str, Any]) -> Any:
     wanted = forms.TOOLS[tool][0]
     try:
-        return msgspec.convert(given, wanted, strict=False)
+        return msgspec.convert(arguments, wanted, strict=False)
     except msgspec.ValidationError as exc:
         hint = f"{tool} takes {', '.join(wanted.__struct_fields__)}"
-        raise Refused("arguments_wrong", misfit(exc, given), 422, hint) from exc
+        raise Refused("arguments_wrong", misfit(exc, arguments), 422, hint) from exc
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,13 +138,13 @@ class _Call(PermittedCall):
         request.tickets = request.tickets if request.opens or answer.outcome == "defer" else ""
         await self.at.service.call(requests_of(self.at.core).save, request)
 
-    async def _do(self, job: Job, hint: str = "") -> Done:
+    async def _run_job(self, job: Job, hint: str = "") -> Done:
         done = await self.at.surroundings.runners.do(self.request.credential, job)
         if done.code:
             raise _JobError(done, hint if done.code == "sql_wrong" else "")
         return done
 
-    def _for_purpose(self, named: str) -> None:
+    def _set_purpose(self, named: str) -> None:
         purposes = self.agent.first.body.purposes
         self.request.purpose = named or (purposes[0] if len(purposes) == 1 else "")
 
@@ -152,7 +152,7 @@ class _Call(PermittedCall):
 
     async def assets(self, wanted: forms.Assets) -> ToolAnswer:
         agent, member = self.agent, self.agent.first.member
-        self._for_purpose(wanted.purpose)
+        self._set_purpose(wanted.purpose)
         for service in self.at.service.all():
             await step_requests.look_around(service)
         shown: list[forms.AgentTable] = []
@@ -160,9 +160,10 @@ class _Call(PermittedCall):
         after, size, cut = wanted.after and asset_id(agent.core, wanted.after), 0, False
         for name in await self._in_core(catalogue.asset_names, agent):
             if name > after and wanted.containing.lower() in named_here(agent.core, name).lower():
-                listed, readable = await self._in_core(self._listed, name)
+                listed, readable = await self._in_core(self._catalogue_entry, name)
                 size += (
-                    len(msgspec.json.encode(listed)) + sum(len(each.columns) for each in listed) * TYPE_BYTES
+                    len(msgspec.json.encode(listed))
+                    + sum(len(table.columns) for table in listed) * TYPE_BYTES
                 )
                 if cut := bool(shown and listed) and size > forms.BYTES_USUAL:
                     break
@@ -170,72 +171,74 @@ class _Call(PermittedCall):
         types = await self._types(described)
         return AssetsAnswer(
             tables=[
-                tool_answers.with_types(each, types.get(asset_id(agent.core, each.asset), {}))
-                for each in shown
+                tool_answers.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
+                for table in shown
             ],
             cut=cut,
             message="there are more tables: call again with `after`, or choose some with `containing`" * cut,
-            may_make=[each.removeprefix(f"{member}/") for each in parted(member, agent.patterns())[1]],
+            may_make=[pattern.removeprefix(f"{member}/") for pattern in parted(member, agent.patterns())[1]],
             purposes=list(agent.first.body.purposes),
             rows_max=await self._in_core(agent.rows_max),
             requests_left=await self._in_core(agent.requests_left),
         )
 
-    def _listed(self, asset: str) -> tuple[list[forms.AgentTable], list[Described]]:
+    def _catalogue_entry(self, asset: str) -> tuple[list[forms.AgentTable], list[Described]]:
         """A table as it is listed, unless it would be refused. Its types are read only if it would be permitted."""
         try:
             table = catalogue.table_of(self.agent, asset)
-            said, shown = self._shown([table], None)
+            explanation, shown = self._explain_tables([table], None)
         except Refused as exc:
             if exc.code.startswith("purpose_"):
                 raise
             return [], []
-        outputs = said.outputs if said.outcome in PERMITTED else []
-        described = (table.described(each, self.agent.realm) for each in outputs)
-        return [each for each in shown if each.outcome != "refuse"], list(filter(None, described))
+        outputs = explanation.outputs if explanation.outcome in PERMITTED else []
+        described = (table.described(output, self.agent.realm) for output in outputs)
+        return [entry for entry in shown if entry.outcome != "refuse"], list(filter(None, described))
 
     async def _types(self, tables: list[Described]) -> dict[str, dict[str, str]]:
         """The types of columns by asset, if the runner is free and can read them."""
         if tables and not self.at.surroundings.runners.is_busy(self.request.credential):
             with suppress(Refused):
-                return (await self._do(Describe(tables))).types
+                return (await self._run_job(Describe(tables))).types
         return {}
 
-    def _shown(self, tables: Sequence[Table], context: ContextForm | None) -> tuple[ExplainAnswer, list[Any]]:
+    def _explain_tables(
+        self, tables: Sequence[Table], context: ContextForm | None
+    ) -> tuple[ExplainAnswer, list[Any]]:
         member = self.agent.first.member
         step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
-        said = self._explained(step)
-        return said, [
-            tool_answers.table_shown(self.agent, each, said, extract_of(member, each.asset))
-            for each in tables
+        explanation = self._explained(step)
+        return explanation, [
+            tool_answers.table_shown(self.agent, table, explanation, extract_of(member, table.asset))
+            for table in tables
         ]
 
     def _explained(self, step: StepForm) -> ExplainAnswer:
         return explain_step(self.at.core, step, self.defaults(), self.at.service.reachable())
 
     async def explain(self, wanted: forms.Explain) -> ToolAnswer:
-        self._for_purpose(wanted.purpose)
+        self._set_purpose(wanted.purpose)
         parsed, _, tables = await self._parsed(wanted.sql)
 
         def explained() -> ToolAnswer:
             self.request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
-            agent, said, shown = self.agent, list[tuple[ExplainAnswer, list[str]]](), list[Any]()
+            agent, parts, shown = self.agent, list[tuple[ExplainAnswer, list[str]]](), list[Any]()
             if tables:
-                answer, shown = self._shown(tables, parsed.context)
-                said.append((answer, [extract_of(agent.first.member, each.asset) for each in tables]))
+                answer, shown = self._explain_tables(tables, parsed.context)
+                parts.append((answer, [extract_of(agent.first.member, table.asset) for table in tables]))
             if wanted.asset:
                 asset = catalogue.asset_to_make(agent, wanted.asset)
                 step = catalogue.result_step(
                     catalogue.step_of(self.request, tables, parsed.context), asset, None
                 )
-                said.append((self._explained(step), [asset]))
-            outcomes = {"execute", *(tool_answers.outcome_of(each) for each, _ in said)}
+                parts.append((self._explained(step), [asset]))
+            outcomes = {"execute", *(tool_answers.outcome_of(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
-                outcome=next(each for each in order if each in outcomes),
+                outcome=next(outcome for outcome in order if outcome in outcomes),
                 tables=shown,
-                because=distinct(r for each, _ in said for r in tool_answers.because(each)),
-                needs=distinct(r for each in said for r in tool_answers.needs(agent, *each)),
+                because=distinct(r for part, _ in parts for r in tool_answers.because(part)),
+                needs=distinct(r for part in parts for r in tool_answers.needs(agent, *part)),
                 rows_max=agent.rows_max(),
                 requests_left=agent.requests_left(),
             )
@@ -252,8 +255,8 @@ class _Call(PermittedCall):
             return forms.WhyAnswer(
                 message=f"the members were not asked; its outcome was {earlier.code or earlier.outcome}"
             )
-        said = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
-        return await self._in_core(self._decided, forms.WhyAnswer(votes=said.votes), said)
+        decision = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
+        return await self._in_core(self._with_decision, forms.WhyAnswer(votes=decision.votes), decision)
 
     async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
         return await self._in_core(tool_answers.lineage_of, self.agent, *await self._version(wanted.asset))
@@ -263,12 +266,12 @@ class _Call(PermittedCall):
         return core, await brought(self.at.service.of(core), version.hex())
 
     async def _earlier(self, request: str) -> AgentRequest:
-        found = await self._in_core(requests_of(self.at.core).get, request)
-        if found is None or found.agent != self.agent.subject:
+        earlier = await self._in_core(requests_of(self.at.core).get, request)
+        if earlier is None or earlier.agent != self.agent.subject:
             raise Refused("request_unknown", f"you have made no request {request!r}", 404)
-        return found
+        return earlier
 
-    def _decided(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
+    def _with_decision(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
         """An answer with the outcome and the reasons of a decision."""
         core = self.at.core
         asked = core.coalitions.holder(bytes.fromhex(step_answer.intent), core).holdings.get(
@@ -292,7 +295,7 @@ class _Call(PermittedCall):
 
     async def query(self, wanted: forms.Query | forms.Make) -> ToolAnswer:
         request = self.request
-        self._for_purpose(wanted.purpose)
+        self._set_purpose(wanted.purpose)
 
         def counted() -> None:
             request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
@@ -311,8 +314,8 @@ class _Call(PermittedCall):
         async with self.at.surroundings.runners.calls.waiting(wanted.request):
             earlier = await self._earlier(wanted.request)
             if earlier.outcome != "defer" or earlier.statement is None:
-                said = f"the request does not wait: its outcome was {earlier.code or earlier.outcome}"
-                raise Refused("request_over", said, 409, "if you lack its answer, ask again")
+                message = f"the request does not wait: its outcome was {earlier.code or earlier.outcome}"
+                raise Refused("request_over", message, 409, "if you lack its answer, ask again")
             agent = (await self._in_core(agent_under, self.at.core, earlier.tickets))[0]
             call = replace(
                 self, agent=agent, request=earlier, tickets=earlier.tickets, is_counted=False, outdated=[]
@@ -332,7 +335,7 @@ class _Call(PermittedCall):
     async def _parsed(self, sql: str) -> tuple[Done, list[tuple[list[str], str]], list[Table]]:
         """A statement with the assets behind its names, and their newest versions."""
         agent = self.agent
-        parsed = await self._do(Parse(sql))
+        parsed = await self._run_job(Parse(sql))
         if len(parsed.names) > TABLES_MAX:
             raise Refused("arguments_wrong", f"the statement names more than {TABLES_MAX} tables", 422)
 
@@ -351,8 +354,8 @@ class _Call(PermittedCall):
         names, probe = await self._in_core(named)
         await step_requests.prepare(self.at.service, probe)
         assets = sorted({asset for _, asset in names})
-        tables = [await self._in_core(catalogue.table_of, agent, each) for each in assets]
-        self.request.versions = await self._in_core(lambda: {each.asset: each.ids() for each in tables})
+        tables = [await self._in_core(catalogue.table_of, agent, asset) for asset in assets]
+        self.request.versions = await self._in_core(lambda: {table.asset: table.ids() for table in tables})
         return parsed, names, tables
 
     async def _work(self, wanted: forms.Query | forms.Make, ends: float | None) -> ToolAnswer:
@@ -368,12 +371,12 @@ class _Call(PermittedCall):
             )
         for _ in range(TRIES_MAX):
             with suppress(OutdatedError):
-                return await self._tried(wanted, asset, ends)
+                return await self._try_work(wanted, asset, ends)
         raise Refused(
             "inputs_changed", "a list or a decision kept changing during the call", hint="ask again"
         )
 
-    async def _tried(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
+    async def _try_work(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
         """One try of `_work`. It may raise `OutdatedError`."""
         request = self.request
         parsed, names, tables = await self._parsed(wanted.sql)
@@ -387,10 +390,10 @@ class _Call(PermittedCall):
 
         extract, opened = await self._extract(tables, parsed.context, ends)
         if tables and extract.answer.outcome not in PERMITTED:
-            return await self._in_core(self._decided, ResultAnswer(), extract.answer)
+            return await self._in_core(self._with_decision, ResultAnswer(), extract.answer)
         if ends is not None:
             await require_standing(extract, may_have_waited=True)
-        described = await self._in_core(lambda: [each.opened() for each in opened])
+        described = await self._in_core(lambda: [table.opened() for table in opened])
         job = Run(
             wanted.sql, extract, described, names, outdated=sorted({*self.outdated} - {extract.answer.intent})
         )
@@ -400,7 +403,7 @@ class _Call(PermittedCall):
             size = forms.BYTES_MAX if wanted.rows > forms.ROWS_USUAL else forms.BYTES_USUAL
             job = msgspec.structs.replace(job, rows=rows, rows_bytes=size)
         try:
-            done = await self._do(job, hint)
+            done = await self._run_job(job, hint)
         except _JobError as exc:
             # An error of the database may quote data.
             if exc.done.detail:
@@ -419,22 +422,25 @@ class _Call(PermittedCall):
                 lambda: self._rows(clear_extract(self.at.core, extract.answer), done, tables, extract.answer)
             )
         step = catalogue.result_step(catalogue.step_of(request, tables, parsed.context), asset, done.notes)
-        said = await self._submitted(step, ends)
-        if said.outcome not in PERMITTED:
-            return await self._in_core(self._decided, ResultAnswer(), said)
-        await require_standing(extract, Permitted(step, said), may_have_waited=ends is not None)
-        done = await self._do(msgspec.structs.replace(job, make=Permitted(step, said)))
+        decision = await self._submitted(step, ends)
+        if decision.outcome not in PERMITTED:
+            return await self._in_core(self._with_decision, ResultAnswer(), decision)
+        await require_standing(extract, Permitted(step, decision), may_have_waited=ends is not None)
+        done = await self._run_job(msgspec.structs.replace(job, make=Permitted(step, decision)))
         request.version = done.version
         if extract.answer.outcome == "restrict":
-            causes, outputs = [*extract.answer.causes, *said.causes], [*extract.answer.outputs, *said.outputs]
-            said = replace(said, outcome="restrict", causes=causes, outputs=outputs)
-        return await self._in_core(self._answered, done, tables, asset, said)
+            causes, outputs = (
+                [*extract.answer.causes, *decision.causes],
+                [*extract.answer.outputs, *decision.outputs],
+            )
+            decision = replace(decision, outcome="restrict", causes=causes, outputs=outputs)
+        return await self._in_core(self._result, done, tables, asset, decision)
 
     def _rows(
         self, cleared: Cleared[Literal["extract"]], done: Done, tables: list[Table], extract: StepAnswer
     ) -> ToolAnswer:
         del cleared
-        return self._answered(done, tables, "", extract)
+        return self._result(done, tables, "", extract)
 
-    def _answered(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
-        return self._decided(tool_answers.result_of(self.agent, done, tables, asset), answer)
+    def _result(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
+        return self._with_decision(tool_answers.result_of(self.agent, done, tables, asset), answer)

@@ -72,7 +72,7 @@ def api_document() -> dict[str, Any]:
     return document({"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS)
 
 
-def create_app(desk: RequestContext) -> ApiAccess:
+def create_app(context: RequestContext) -> ApiAccess:
     """The application of the local API, behind its access control."""
 
     async def described(request: Request) -> Response:
@@ -80,17 +80,17 @@ def create_app(desk: RequestContext) -> ApiAccess:
         return json_answer(api_document())
 
     app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
-    app.state.desk = desk
-    around = desk.surroundings
+    app.state.desk = context
+    around = context.surroundings
     return ApiAccess(app, around.tokens, around.facts.count_request)
 
 
-def create_worker_app(desk: RequestContext) -> WorkersAccess:
+def create_worker_app(context: RequestContext) -> WorkersAccess:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
-    app = application(each for each in _OPERATIONS if each.tag in ("bridge", "agent"))
-    app.state.desk = desk
-    around = desk.surroundings
-    return WorkersAccess(app, around.home, desk.core.clock, around.facts)
+    app = application(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
+    app.state.desk = context
+    around = context.surroundings
+    return WorkersAccess(app, around.home, context.core.clock, around.facts)
 
 
 def application(operations: Iterable[Operation]) -> Starlette:

@@ -60,11 +60,11 @@ async def votes(at: In, member: str, since: Time = 0, before: Time = INT_MAX, pl
 @routes.post("/fetches", answer_named("Fetched"))
 async def fetch(at: In, form: FetchForm) -> Response:
     """Fetch records from other members, with all that they depend on."""
-    ids, missing = [id_of(each) for each in form.ids], 0
+    ids, missing = [id_of(text) for text in form.ids], 0
     end = trio.current_time() + FETCH_S
     for first in range(0, len(ids), TOGETHER):
         part, left = ids[first : first + TOGETHER], max(0.0, end - trio.current_time())
-        missing += len(await at.service.bring(partial(_missing, at.core, part), left))
+        missing += len(await at.service.bring(partial(_missing_records, at.core, part), left))
     return json_answer({"missing": missing})
 
 
@@ -76,7 +76,7 @@ async def checkpoint(at: In) -> Response:
     return json_answer({"cosigned": sorted(asked.keys() - problems), "problems": problems})
 
 
-def _missing(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
+def _missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
     return close(ids, core.holdings.get)[1]
 
 
@@ -86,42 +86,44 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
     An intent counts as missing only if the member shows it, with the signature of its author.
     """
     core = service.core
-    said = await _answer(service, member, AskVotesFrame(wanted))
-    if not isinstance(said, VotesFrame):
+    frame = await _ask_member(service, member, AskVotesFrame(wanted))
+    if not isinstance(frame, VotesFrame):
         problem = (
             "its node does not answer"
-            if said is None
+            if frame is None
             else "its node runs a version of Comity that names no votes"
         )
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
-    lacking = set(said.intents) - await service.call(core.store.holds, said.intents)
+    lacking = set(frame.intents) - await service.call(core.store.holds, frame.intents)
     missing: list[MissingIntent] = []
     while lacking:
-        shown = await _answer(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
+        shown = await _ask_member(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
         records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
-        missing += await service.call(_described, core, records, lacking)
+        missing += await service.call(_missing_intents, core, records, lacking)
         if len(lacking) == count:
             break
-    more = said.more
+    more = frame.more
     goes_on = more is not None and (more.at, more.before or b"") < (wanted.at, wanted.before or b"")
     return {
-        "votes": len(said.intents),
+        "votes": len(frame.intents),
         "missing": missing,
         "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and goes_on else "",
         "problem": "it names intents that it does not show" if lacking else "",
     }
 
 
-async def _answer(service: Service, member: str, request: Request) -> Answer | None:
+async def _ask_member(service: Service, member: str, request: Request) -> Answer | None:
     try:
         return decode_answer(await service.answer_of(member, encode_frame(request)))
     except DecodeError:
         return None
 
 
-def _described(core: CoalitionCore, records: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
+def _missing_intents(
+    core: CoalitionCore, records: Sequence[bytes], lacking: set[bytes]
+) -> list[MissingIntent]:
     """Describe the genuine intents among some records, and take them from those that are lacking."""
-    found: list[MissingIntent] = []
+    missing: list[MissingIntent] = []
     for data in records:
         try:
             record = verify(decode_record(data), core.holdings.directory)
@@ -134,5 +136,5 @@ def _described(core: CoalitionCore, records: Sequence[bytes], lacking: set[bytes
         if header.member == core.identity.member or header.at < core.clock.now() - ON_ITS_WAY_S:
             assets = [group.asset for group in body.classes[:ASSETS_NAMED]]
             named = {"intent": record.id.hex(), "member": header.member, "purpose": body.purpose}
-            found.append({**named, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
-    return found
+            missing.append({**named, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
+    return missing

@@ -226,16 +226,16 @@ async def release(at: At, form: ReleaseForm) -> Response:
 @routes.get("/kept-results", list_named("KeptResults"))
 async def kept_results(at: At) -> Response:
     """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
-    found = await in_turns(at.service, copies.all_kept(at.core))
-    return json_answer([each for each in found if at.worker is None or at.worker.covers(each.asset)])
+    results = await in_turns(at.service, copies.all_kept(at.core))
+    return json_answer([kept for kept in results if at.worker is None or at.worker.covers(kept.asset)])
 
 
 @routes.get("/out-of-date", list_named("OldVersion"))
 async def old(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
     """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
     while page := await in_turns(at.service, out_of_date_versions.old_versions(at.core, place, after)):
-        if own := [each for each in page if at.worker is None or at.worker.covers(each.asset)]:
-            return json_answer(own)
+        if covered := [version for version in page if at.worker is None or at.worker.covers(version.asset)]:
+            return json_answer(covered)
         after = page[-1].actuation
     return json_answer([])
 
@@ -281,7 +281,7 @@ async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
     for service in at.service.all():
         await api_steps.look_around(service)
     rows = await at.service.call(remembered_partner_assets, at.core, at.surroundings.home)
-    answer = json_answer([each for each in rows if out_of_date or not each.out_of_date])
+    answer = json_answer([row for row in rows if out_of_date or not row.out_of_date])
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer

@@ -146,10 +146,10 @@ class RequestContext:
         """
         if core is self.core:
             return self
-        desk = self.surroundings.desks.get(core.coalition)
-        if desk is None:
+        context = self.surroundings.desks.get(core.coalition)
+        if context is None:
             raise Refused("starting", f"the node is opening the coalition {core.name}", 503)
-        return replace(desk, worker=self.worker, repeats_s=self.repeats_s)
+        return replace(context, worker=self.worker, repeats_s=self.repeats_s)
 
     async def named(self, coalition: str) -> RequestContext:
         """The same request, in the coalition with a name or an id.
@@ -213,15 +213,15 @@ async def brought(service: Service, name: str, partition: str | None = None) -> 
     return target
 
 
-async def _desk(request: Request) -> RequestContext:
-    desk: RequestContext = request.app.state.desk
+async def _node_context(request: Request) -> RequestContext:
+    context: RequestContext = request.app.state.desk
     worker, repeats = request.scope["state"].get("worker"), request.headers.get(REPEATS)
     if worker is None and repeats is None:
-        return desk
-    return replace(desk, worker=worker, repeats_s=None if repeats is None else _seconds(repeats))
+        return context
+    return replace(context, worker=worker, repeats_s=None if repeats is None else _repeats_seconds(repeats))
 
 
-def _seconds(text: str) -> float:
+def _repeats_seconds(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -231,14 +231,14 @@ def _seconds(text: str) -> float:
     return value
 
 
-async def _meant(request: Request) -> RequestContext:
+async def _coalition_context(request: Request) -> RequestContext:
     subject = next(iter(request.path_params.values()), "")
-    return await (await _desk(request)).meant(request, subject)
+    return await (await _node_context(request)).meant(request, subject)
 
 
-At: TypeAlias = Annotated[RequestContext, FromRequest(_desk)]
+At: TypeAlias = Annotated[RequestContext, FromRequest(_node_context)]
 """The parameter by which a route gets the whole node. The context is that of the first coalition."""
-In: TypeAlias = Annotated[RequestContext, FromRequest(_meant)]
+In: TypeAlias = Annotated[RequestContext, FromRequest(_coalition_context)]
 """The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 

@@ -26,18 +26,18 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
     await at.admit(intent)
     await at.service.call(lambda: tracked_intent(at.core.coalitions.holder(intent, at.core), intent))
     answers: list[Challenged] = []
-    for core, own in await at.service.call(together, at.core, intent):
+    for core, share in await at.service.call(together, at.core, intent):
         if not await at.service.call(evidence.appraises_devices, core):
             continue
         service, key = at.service.of(core), core.identity.author.signer.key_id.hex()
         if form.certificate:
-            given = await challenges_of(service, AskChallengeFrame(form.certificate, form.key))
-            ids, wrapped = [each.id for each in given], [each.body.wrapped for each in given]
+            records = await challenges_of(service, AskChallengeFrame(form.certificate, form.key))
+            ids, wrapped = [record.id for record in records], [record.body.wrapped for record in records]
         else:
             ids, wrapped = await recent_challenges(service), []
-        tracked = await at.service.call(tracked_intent, core, own)
-        sources = sorted(each.hex() for each in evidence.sources_named(tracked.intent.body.classes))
-        answers.append(Challenged(own.hex(), key, [each.hex() for each in ids], wrapped, sources))
+        tracked = await at.service.call(tracked_intent, core, share)
+        sources = sorted(digest.hex() for digest in evidence.sources_named(tracked.intent.body.classes))
+        answers.append(Challenged(share.hex(), key, [id_.hex() for id_ in ids], wrapped, sources))
     return json_answer(answers)
 
 
@@ -50,8 +50,8 @@ async def give(at: At, form: EvidenceForm) -> Response:
     def given() -> EvidenceAnswer:
         core = at.core.coalitions.holder(intent, at.core)
         named = evidence.sources_named(tracked_intent(core, intent).intent.body.classes)
-        sources = named.intersection(id_in_form(each, "sources") for each in form.sources)
-        answered = [id_in_form(each, "challenges") for each in form.challenges]
+        sources = named.intersection(id_in_form(text, "sources") for text in form.sources)
+        answered = [id_in_form(text, "challenges") for text in form.challenges]
         written = attestations.attestation(
             core, intent, form.context, sources, answered, form.context_key, form.quoted
         )

@@ -57,14 +57,14 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
         Refused: `key_refused`, with the writer's reason.
     """
     problem = ProblemFrame("no_answer")
-    for name in sorted(each for each in service.connected_nodes() if member_of(each) == writer):
+    for name in sorted(node for node in service.connected_nodes() if member_of(node) == writer):
         try:
-            said = decode_answer(await service.ask_peer(name, encode_frame(request), ANSWER_S) or b"")
+            frame = decode_answer(await service.ask_peer(name, encode_frame(request), ANSWER_S) or b"")
         except DecodeError:
             continue
-        if isinstance(said, KeysFrame):
-            return said.wrapped
-        problem = said if isinstance(said, ProblemFrame) else problem
+        if isinstance(frame, KeysFrame):
+            return frame.wrapped
+        problem = frame if isinstance(frame, ProblemFrame) else problem
     if problem.code in _PASSING:
         return b""
     raise Refused("key_refused", f"{writer} gives no key: {visible(problem.detail or problem.code)}")
@@ -76,9 +76,11 @@ async def sealed_versions(at: At, form: SealedVersions) -> Response:
 
     def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.holder(version, at.core)
-        made = core.holdings.get(version, Actuation)
-        return None if made is None else made.member == core.identity.member and must_be_sealed(core, made)
+        record = core.holdings.get(version, Actuation)
+        return (
+            None if record is None else record.member == core.identity.member and must_be_sealed(core, record)
+        )
 
-    found = {each: await at.service.call(is_sealed, id_in_form(each, "versions")) for each in form.versions}
-    unknown = [each for each in found if found[each] is None]
-    return json_answer(SealedVersions([each for each in found if found[each]], unknown))
+    sealed = {id_: await at.service.call(is_sealed, id_in_form(id_, "versions")) for id_ in form.versions}
+    unknown = [id_ for id_ in sealed if sealed[id_] is None]
+    return json_answer(SealedVersions([id_ for id_ in sealed if sealed[id_]], unknown))

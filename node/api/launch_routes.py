@@ -72,9 +72,9 @@ def _standing(at: RequestContext, run: str) -> RunStanding:
 
 def _longest_unheard(at: RequestContext) -> list[str]:
     """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
-    found = reversed(held_run_lookup.held_runs(at.core))
-    own = (held.run for held in found if at.worker is None or is_within(at.core, at.worker, held))
-    return list(islice(own, RUNS_ASKED_MAX))
+    oldest_first = reversed(held_run_lookup.held_runs(at.core))
+    runs = (held.run for held in oldest_first if at.worker is None or is_within(at.core, at.worker, held))
+    return list(islice(runs, RUNS_ASKED_MAX))
 
 
 async def ask_for_run(
@@ -92,13 +92,13 @@ async def ask_for_run(
     answers = [
         await service.call(launches.submit_unit, core, form, unit, defaults, repeats) for unit in form.steps
     ]
-    settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
+    settled = await _wait_for_all(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
             held_run_updates.at_launch(
-                core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
+                core, answer, has_device=any(has_device(c, form.context) for c in core.coalitions)
             )
-            for each in settled
+            for answer in settled
         ]
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
@@ -112,7 +112,7 @@ async def ask_for_run(
     return LaunchAnswer(decided, later, held_already)
 
 
-async def _decided(service: Service, answers: list[StepAnswer], wait_s: float) -> list[StepAnswer]:
+async def _wait_for_all(service: Service, answers: list[StepAnswer], wait_s: float) -> list[StepAnswer]:
     """The same answers, after each is decided or the time is over."""
     decided = list(answers)
 

@@ -74,15 +74,15 @@ _SCHEMAS: Final = "#/components/schemas/"
 def answer_named(*names: str) -> dict[int, dict[str, Any]]:
     """The response of an operation: one or more types of the modules in `_TYPES`, by name."""
     schemas: list[dict[str, Any]] = [{"$ref": f"{_SCHEMAS}{name}"} for name in names]
-    return _answered(schemas[0] if len(schemas) == 1 else {"anyOf": schemas})
+    return _json_response(schemas[0] if len(schemas) == 1 else {"anyOf": schemas})
 
 
 def list_named(name: str) -> dict[int, dict[str, Any]]:
     """The response of an operation that answers with a list."""
-    return _answered({"type": "array", "items": {"$ref": f"{_SCHEMAS}{name}"}})
+    return _json_response({"type": "array", "items": {"$ref": f"{_SCHEMAS}{name}"}})
 
 
-def _answered(schema: Mapping[str, Any]) -> dict[int, dict[str, Any]]:
+def _json_response(schema: Mapping[str, Any]) -> dict[int, dict[str, Any]]:
     return {200: content_of("application/json", schema)}
 
 
@@ -97,12 +97,12 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
     forms: list[type] = []
     for operation in operations:
         path = operation.route.path_format
-        paths.setdefault(path, {})[operation.method.lower()] = _described(operation, path)
+        paths.setdefault(path, {})[operation.method.lower()] = _operation_entry(operation, path)
         if operation.parameters.form is not None:
             forms.append(operation.parameters.form[1])
     named = set(re.findall(rf"'{_SCHEMAS}(\w+)'", str(paths)))
     schemas = _schemas(forms) | answer_schemas(named - {form.__name__ for form in forms})
-    _explain(schemas)
+    _describe_fields(schemas)
     return {
         "openapi": "3.1.0",
         "info": info,
@@ -116,10 +116,10 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
     }
 
 
-def _described(operation: Operation, path: str) -> dict[str, Any]:
+def _operation_entry(operation: Operation, path: str) -> dict[str, Any]:
     """An operation. Its id names the function, the path and the method."""
     name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
-    found: dict[str, Any] = {
+    entry: dict[str, Any] = {
         "tags": [operation.tag],
         "summary": (operation.function.__doc__ or "").removesuffix("."),
         "operationId": f"{name}_{operation.method.lower()}",
@@ -129,27 +129,27 @@ def _described(operation: Operation, path: str) -> dict[str, Any]:
         },
     }
     if parameters := [*_parameters(operation.parameters)]:
-        found["parameters"] = parameters
+        entry["parameters"] = parameters
     if operation.parameters.form is not None:
         reference = {"$ref": f"{_SCHEMAS}{operation.parameters.form[1].__name__}"}
-        found["requestBody"] = {"required": True, **content_of("application/json", reference)}
-    return found
+        entry["requestBody"] = {"required": True, **content_of("application/json", reference)}
+    return entry
 
 
 def _parameters(parameters: Parameters) -> Iterable[dict[str, Any]]:
     for place, form in (("path", parameters.path), ("query", parameters.query)):
         (schema,) = _schemas([form]).values()
         for name, value in schema["properties"].items():
-            said = {"description": value.pop("description")} if "description" in value else {}
+            description = {"description": value.pop("description")} if "description" in value else {}
             required = name in schema["required"]
-            yield {"name": name, "in": place, "required": required, "schema": value, **said}
-    for made in parameters.made.values():
-        yield from _parameters(made)
+            yield {"name": name, "in": place, "required": required, "schema": value, **description}
+    for nested in parameters.made.values():
+        yield from _parameters(nested)
 
 
 def answer_schemas(names: Iterable[str]) -> dict[str, Any]:
     """The JSON schemas of forms and answers, and of the types that they name."""
-    known = {name: each for module in _TYPES for name, each in vars(importlib.import_module(module)).items()}
+    known = {name: kind for module in _TYPES for name, kind in vars(importlib.import_module(module)).items()}
     return _schemas([known[name] for name in sorted(names)])
 
 
@@ -157,7 +157,7 @@ def _schemas(types: Iterable[Any]) -> dict[str, Any]:
     return msgspec.json.schema_components(types, ref_template=f"{_SCHEMAS}{{name}}")[1]
 
 
-def _explain(schemas: Mapping[str, Any]) -> None:
+def _describe_fields(schemas: Mapping[str, Any]) -> None:
     """Give the fields of forms and answers the words that stand below them in the source."""
     for name, fields in field_words().items():
         properties = schemas.get(name, {}).get("properties", {})
@@ -168,7 +168,7 @@ def _explain(schemas: Mapping[str, Any]) -> None:
 @cache
 def field_words() -> Mapping[str, Mapping[str, str]]:
     """By form or answer: the words for each field. Fields of base classes come first."""
-    found: dict[str, dict[str, str]] = {}
+    by_form: dict[str, dict[str, str]] = {}
     for module in _TYPES:
         try:
             source = inspect.getsource(importlib.import_module(module))
@@ -176,19 +176,19 @@ def field_words() -> Mapping[str, Mapping[str, str]]:
             continue
         for form in ast.parse(source).body:
             if isinstance(form, ast.ClassDef):
-                fields = found[form.name] = {}
+                fields = by_form[form.name] = {}
                 for base in form.bases:
-                    fields |= found.get(base.id, {}) if isinstance(base, ast.Name) else {}
-                fields |= _words_in(form)
-    return found
+                    fields |= by_form.get(base.id, {}) if isinstance(base, ast.Name) else {}
+                fields |= _field_docstrings(form)
+    return by_form
 
 
-def _words_in(form: ast.ClassDef) -> dict[str, str]:
-    found: dict[str, str] = {}
+def _field_docstrings(form: ast.ClassDef) -> dict[str, str]:
+    by_field: dict[str, str] = {}
     for stated, after in pairwise(form.body):
         match stated, after:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                found[name] = inspect.cleandoc(text)
+                by_field[name] = inspect.cleandoc(text)
             case _:
                 pass
-    return found
+    return by_field

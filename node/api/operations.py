@@ -57,11 +57,11 @@ class Parameters:
         hints = get_type_hints(function, include_extras=True)
         for name, parameter in inspect.signature(function).parameters.items():
             hint: Any = hints[name]
-            made = next(
-                (each for each in getattr(hint, "__metadata__", ()) if isinstance(each, FromRequest)), None
+            marker = next(
+                (note for note in getattr(hint, "__metadata__", ()) if isinstance(note, FromRequest)), None
             )
-            if made is not None:
-                self.made[name] = Parameters(made.by, in_path)
+            if marker is not None:
+                self.made[name] = Parameters(marker.by, in_path)
             elif hint is Request:
                 self._whole.append(name)
             elif name in in_path:
@@ -81,15 +81,15 @@ class Parameters:
         Raises:
             Refused: `form_invalid`.
         """
-        given = dict.fromkeys(self._whole, request)
-        for name, made in self.made.items():
-            given[name] = await made.call(request)
-        given |= msgspec.structs.asdict(_converted(request.path_params, self.path))
-        given |= msgspec.structs.asdict(_converted(dict(request.query_params), self.query))
+        arguments = dict.fromkeys(self._whole, request)
+        for name, nested in self.made.items():
+            arguments[name] = await nested.call(request)
+        arguments |= msgspec.structs.asdict(_converted(request.path_params, self.path))
+        arguments |= msgspec.structs.asdict(_converted(dict(request.query_params), self.query))
         if self.form is not None:
             name, kind = self.form
-            given[name] = await _body(request, kind)
-        return await self._function(**given)
+            arguments[name] = await _body(request, kind)
+        return await self._function(**arguments)
 
 
 def _converted(values: Mapping[str, Any], kind: type[Any]) -> Any:
@@ -107,12 +107,12 @@ async def _body(request: Request, kind: type[Any]) -> Any:
     try:
         return msgspec.json.decode(body, type=kind, strict=False)
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", misfit(exc, _value(body)), 422) from exc
+        raise Refused("form_invalid", misfit(exc, _untyped_body(body)), 422) from exc
     except (msgspec.DecodeError, RecursionError) as exc:
         raise Refused("form_invalid", f"the body is not JSON in UTF-8: {exc}", 422) from exc
 
 
-def _value(body: bytes) -> object:
+def _untyped_body(body: bytes) -> object:
     """A body without a form. msgspec has found what is wrong before the end, so the rest may be no JSON."""
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(body)
@@ -141,10 +141,10 @@ class Operation:
 
     @cached_property
     def route(self) -> Route:
-        found = Route(self.path, self.answer, methods=[self.method])
+        route = Route(self.path, self.answer, methods=[self.method])
         # Starlette would also answer HEAD, with the body of GET.
-        found.methods = {self.method}
-        return found
+        route.methods = {self.method}
+        return route
 
     async def answer(self, request: Request) -> Response:
         if self.check is not None:

@@ -32,7 +32,7 @@ routes = routes_for("bridge")
 operator_routes = routes_for("operator")
 
 
-async def _meant(at: RequestContext, request: Request) -> list[CoalitionCore]:
+async def _named_or_all_cores(at: RequestContext, request: Request) -> list[CoalitionCore]:
     """The coalition that a request names, or else all."""
     if request.headers.get(COALITION):
         return [(await at.meant(request)).core]
@@ -64,13 +64,13 @@ async def _with_table(
             raise Refused("not_found", f"no policy in force describes a table {table!r:.80}", 404, hint)
         return holders[0]
 
-    return at.of(await at.service.call(having, await _meant(at, request)))
+    return at.of(await at.service.call(having, await _named_or_all_cores(at, request)))
 
 
 @routes.get("/offered-tables", list_named("OfferedTable"))
 async def offered_tables(at: At, request: Request) -> Response:
     """The tables for pooled queries, with their terms and offers."""
-    cores = await _meant(at, request)
+    cores = await _named_or_all_cores(at, request)
     return await at.answer(lambda: [table for core in cores for table in showing.offered_tables(core)])
 
 
@@ -99,11 +99,11 @@ async def collect(at: At, form: CollectForm) -> Response:
 async def pooled(at: At, form: PooledForm) -> Response:
     """Keep pooled figures, and get the records for their proof."""
     await at.admit(ReleaseForm(form.version, ""))
-    core, made = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
+    core, version = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
     if not form.with_bundle:
         return json_answer(PooledAnswer())
-    await at.of(core).brought(made.id.hex(), None)
-    return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, made)))
+    await at.of(core).brought(version.id.hex(), None)
+    return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, version)))
 
 
 @operator_routes.post("/offers", answer_named("OwnOffer"))
@@ -124,7 +124,7 @@ async def change_offer(at: At, form: OfferChange, request: Request) -> Response:
 async def own_offers(at: At, request: Request) -> Response:
     """The offers of this organization. The node compares each table with its terms again."""
     site, entries = at.surroundings.site, list[OwnOffer]()
-    for core in await _meant(at, request):
+    for core in await _named_or_all_cores(at, request):
         for standing in await at.service.call(showing.standing_offers, core):
             checked = await site.check(at.service.of(core), standing)
             entries.append(await at.service.call(showing.own_offer, core, site.home, standing, checked))
@@ -137,7 +137,7 @@ async def questions(
 ) -> Response:
     """The newest questions of all members, with this organization's answers. `beginning` is that of their ids."""
     site, entries = at.surroundings.site, list[QuestionEntry]()
-    for core in await _meant(at, request):
+    for core in await _named_or_all_cores(at, request):
         entries += await in_turns(
             at.service, showing.question_entries(core, site.home, site.failures, limit, beginning)
         )

@@ -72,28 +72,28 @@ _HEADERS: Final = {
 
 def _page_named(name: str) -> dict[int, dict[str, Any]]:
     """The response of a route that answers with one page of a list."""
-    found = list_named(name)
-    found[200]["headers"] = _HEADERS
-    return found
+    responses = list_named(name)
+    responses[200]["headers"] = _HEADERS
+    return responses
 
 
-def _said(text: str) -> msgspec.Meta:
+def _doc(text: str) -> msgspec.Meta:
     return msgspec.Meta(description=text)
 
 
 async def _selection(
     since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX, description="Only entries from this time on.")] = 0,
     before: Annotated[
-        str, _said(f"Only entries before this time, or the value of `{NEXT}` for the next page.")
+        str, _doc(f"Only entries before this time, or the value of `{NEXT}` for the next page.")
     ] = "",
-    asset: Annotated[str, _said("Only entries about assets that match. Own assets need no member.")] = "",
+    asset: Annotated[str, _doc("Only entries about assets that match. Own assets need no member.")] = "",
     class_: Annotated[
         str,
-        _said("Only entries about this data class; of credentials and revocations, this authority class."),
+        _doc("Only entries about this data class; of credentials and revocations, this authority class."),
     ] = "",
-    outcome: Annotated[str, _said("Only entries with this outcome, standing or state.")] = "",
-    person: Annotated[str, _said("Only entries of this person or agent: the SPIFFE id, or its end.")] = "",
-    member: Annotated[str, _said("Only entries of this member.")] = "",
+    outcome: Annotated[str, _doc("Only entries with this outcome, standing or state.")] = "",
+    person: Annotated[str, _doc("Only entries of this person or agent: the SPIFFE id, or its end.")] = "",
+    member: Annotated[str, _doc("Only entries of this member.")] = "",
     limit: Annotated[
         int, msgspec.Meta(ge=0, le=LIMIT_MAX, description="The most entries; 0 for the usual number.")
     ] = 0,
@@ -105,7 +105,7 @@ SelectionParameter: TypeAlias = Annotated[Selection, FromRequest(_selection)]
 """The parameter by which a route gets the selection."""
 
 
-async def _listed(
+async def _page_answer(
     at: RequestContext, entries: Callable[[CoalitionCore, Selection], Listed], chosen: Selection
 ) -> Response:
     """Answer with one page of a list."""
@@ -134,19 +134,19 @@ async def coalition(at: In) -> Response:
 @routes.get("/credentials", _page_named("CredentialEntry"))
 async def credentials(at: In, chosen: SelectionParameter) -> Response:
     """The credentials that this node holds."""
-    return await _listed(at, api_listings.credentials, chosen)
+    return await _page_answer(at, api_listings.credentials, chosen)
 
 
 @routes.get("/revocations", _page_named("RevocationEntry"))
 async def taken_back(at: In, chosen: SelectionParameter) -> Response:
     """The newest revocations, and which members have acknowledged them."""
-    return await _listed(at, api_listings.revocations, chosen)
+    return await _page_answer(at, api_listings.revocations, chosen)
 
 
 @routes.get("/intents", _page_named("IntentSummary"))
 async def intents(at: In, chosen: SelectionParameter) -> Response:
     """The newest intents."""
-    return await _listed(at, api_listings.intents, chosen)
+    return await _page_answer(at, api_listings.intents, chosen)
 
 
 @routes.get("/intents/{intent}", answer_named("IntentDetails"))
@@ -160,7 +160,7 @@ async def intent(at: In, intent: RecordId) -> Response:
 @routes.get("/decisions", _page_named("DecisionSummary"))
 async def decisions(at: In, chosen: SelectionParameter) -> Response:
     """The newest permits and refusals."""
-    return await _listed(at, api_listings.decisions, chosen)
+    return await _page_answer(at, api_listings.decisions, chosen)
 
 
 @routes.get("/decisions/{decision}", answer_named("DecisionDetails"))
@@ -178,7 +178,7 @@ async def workings_of(at: In, named: RecordId) -> Response:
 @routes.get("/waiting", _page_named("WaitingIntent"))
 async def waiting(at: In, chosen: SelectionParameter) -> Response:
     """Everything that waits, and what would help."""
-    return await _listed(at, api_listings.waiting, chosen)
+    return await _page_answer(at, api_listings.waiting, chosen)
 
 
 @routes.get("/records/{record}", answer_named("RecordDetails"))
@@ -202,20 +202,20 @@ async def departures(at: In, member: str) -> Response:
 @routes.get("/transitions", _page_named("TransitionEntry"))
 async def transitions(at: In, chosen: SelectionParameter) -> Response:
     """Statements by which owners waive their consent right or allow a lower trust tier."""
-    return await _listed(at, api_listings.transitions, chosen)
+    return await _page_answer(at, api_listings.transitions, chosen)
 
 
 @routes.get("/releases", _page_named("ReleaseEntry"))
 async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
     """The agreements to copies for partners, and the copies that wait for one."""
-    return await _listed(at, api_listings.releases, chosen)
+    return await _page_answer(at, api_listings.releases, chosen)
 
 
 @routes.get("/ids/{beginning}", list_named("NamedRecord"))
 async def ids(at: At, beginning: str) -> Response:
     """The records whose id begins with these digits."""
     return await at.answer(
-        lambda: [found for core in at.core.coalitions for found in record_lookup.ids_from(core, beginning)]
+        lambda: [entry for core in at.core.coalitions for entry in record_lookup.ids_from(core, beginning)]
     )
 
 
@@ -250,10 +250,10 @@ async def because(at: In, name: str, column: str = "") -> Response:
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
-    found = await at.service.call(why, at.core, name, column)
+    reasons = await at.service.call(why, at.core, name, column)
     if apart := await at.service.call(undecidable, at.core, at.surroundings.seen()):
-        found["undecidable"] = apart
-    return json_answer(found)
+        reasons["undecidable"] = apart
+    return json_answer(reasons)
 
 
 @routes.get("/uses/{name:path}", answer_named("AssetUses"))
@@ -292,8 +292,8 @@ async def consents(at: In) -> Response:
 async def page_link(at: At, request: Request) -> Response:
     """A link that lets one browser into the web page, once."""
     role: PageRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
-    made: PageLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
-    return json_answer(made)
+    link: PageLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
+    return json_answer(link)
 
 
 @metrics_routes.get(PATH, {200: content_of(CONTENT_TYPE_LATEST, {"type": "string"})})
@@ -305,10 +305,10 @@ async def metrics(at: At) -> Response:
 def _whole_id(name: str) -> bytes | None:
     """The id, if a name is a whole id. Another member may hold the record."""
     try:
-        found = bytes.fromhex(name)
+        record_id = bytes.fromhex(name)
     except ValueError:
         return None
-    return found if len(found) == DIGEST_BYTES else None
+    return record_id if len(record_id) == DIGEST_BYTES else None
 
 
 async def _workings(at: RequestContext, named: bytes) -> DecisionWorkings:
@@ -318,10 +318,10 @@ async def _workings(at: RequestContext, named: bytes) -> DecisionWorkings:
     """
     core, service = at.core, at.service
     await service.bring(partial(workings.missing_for, core, named), FETCH_S)
-    found = await service.call(workings.round_of, core, named)
+    round_ = await service.call(workings.round_of, core, named)
     return {
-        "intent": found.intent.hex(),
-        "decision": found.decision.hex() if found.decision is not None else "",
-        "votes_missing": [vote.hex() for vote in found.lost],
-        "workings": [await service.call(workings.working_of, core, group) for group in found.groups],
+        "intent": round_.intent.hex(),
+        "decision": round_.decision.hex() if round_.decision is not None else "",
+        "votes_missing": [vote.hex() for vote in round_.lost],
+        "workings": [await service.call(workings.working_of, core, group) for group in round_.groups],
     }

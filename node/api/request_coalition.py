@@ -18,15 +18,15 @@ def core_named(core: CoalitionCore, named: str) -> CoalitionCore:
     Raises:
         Refused: `not_a_member`, `coalition_missing`; `governance_missing`: the coalition is out.
     """
-    every = core.coalitions
-    cores = {every.belonging(each): each for each in every}
-    out = {HomeCoalition(each.name, each.coalition): each for each in every.out}
+    coalitions = core.coalitions
+    cores = {coalitions.belonging(other): other for other in coalitions}
+    out = {HomeCoalition(closed.name, closed.coalition): closed for closed in coalitions.out}
     # Without its file and its note, only the beginning of a coalition's id is known.
-    begun = (each for each in out if each.coalition and named.startswith(each.coalition))
-    one = next(begun, None) or chosen([*cores, *out], named)
-    if one in out:
-        raise out[one].refusal()
-    return cores[one]
+    begun = (closed for closed in out if closed.coalition and named.startswith(closed.coalition))
+    choice = next(begun, None) or chosen([*cores, *out], named)
+    if choice in out:
+        raise out[choice].refusal()
+    return cores[choice]
 
 
 def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
@@ -36,19 +36,19 @@ def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
         Refused: `coalition_missing`: several coalitions fit.
     """
     if not subject:
-        return _among(list(core.coalitions))
+        return _only_core(list(core.coalitions))
     knowing = cores_knowing(core, subject)
     if knowing:
-        return _among(knowing)
+        return _only_core(knowing)
     if core.coalitions.out and subject.isprintable() and not _is_id(subject):
         core.coalitions.require_open([asset_id(core, subject.partition("@")[0])])
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
     present = core.coalitions.present()
-    return _among([each for each in present if each.is_alone][:1] or present)
+    return _only_core([other for other in present if other.is_alone][:1] or present)
 
 
-def _among(cores: Sequence[CoalitionCore]) -> CoalitionCore:
-    by_belonging = {each.coalitions.belonging(each): each for each in cores}
+def _only_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
+    by_belonging = {core.coalitions.belonging(core): core for core in cores}
     return by_belonging[chosen(list(by_belonging))]
 
 
@@ -58,13 +58,14 @@ def cores_knowing(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
         return []
     name = subject.partition("@")[0]
     newest = {
-        each: max((head.generation for head in slots_of(each, name)), default=0) for each in core.coalitions
+        other: max((head.generation for head in slots_of(other, name)), default=0)
+        for other in core.coalitions
     }
     if highest := max(newest.values()):
-        return [each for each, generation in newest.items() if generation == highest]
-    holding = [each for each in core.coalitions if _holds(each, subject)]
+        return [other for other, generation in newest.items() if generation == highest]
+    holding = [other for other in core.coalitions if _holds(other, subject)]
     return holding or [
-        each for each in core.coalitions.present() if not _is_id(subject) and _covers(each, name)
+        other for other in core.coalitions.present() if not _is_id(subject) and _covers(other, name)
     ]
 
 

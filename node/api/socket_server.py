@@ -145,12 +145,12 @@ async def serve(
     config.keep_alive_timeout = KEEP_ALIVE_S
     config.include_server_header = False
     config.ssl_handshake_timeout = HANDSHAKE_S
-    guests = _OpenConnections(connections_max, ANSWER_S if answer_s is None else answer_s)
-    receive = partial(guests.receive, ASGIWrapper(app), config, WorkerContext(None))
+    connections = _OpenConnections(connections_max, ANSWER_S if answer_s is None else answer_s)
+    receive = partial(connections.receive, ASGIWrapper(app), config, WorkerContext(None))
     sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
     # With HTTPS nobody waits for the other end to say that it closes.
-    own: Any = sockets if tls is None else trio.SSLListener(sockets, tls, https_compatible=True)
-    await trio.serve_listeners(receive, [own])
+    acceptor: Any = sockets if tls is None else trio.SSLListener(sockets, tls, https_compatible=True)
+    await trio.serve_listeners(receive, [acceptor])
 
 
 class _Connection(TCPServer):
@@ -165,12 +165,12 @@ class _Connection(TCPServer):
         config: ServerConfig,
         context: WorkerContext,
         stream: trio.SocketStream,
-        guests: _OpenConnections,
+        connections: _OpenConnections,
     ) -> None:
         # Hypercorn takes both kinds of streams. Its annotation names only the encrypted one.
         super().__init__(app, config, context, ConnectionState({}), cast("Any", stream))
         self.idle = True
-        self._guests = guests
+        self._connections = connections
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
@@ -180,22 +180,22 @@ class _Connection(TCPServer):
     async def end(self) -> None:
         """Close the connection, free its place, and cancel the request."""
         self._scope.cancel()
-        self._guests.leave(self)
+        self._connections.leave(self)
         await trio.aclose_forcefully(self.stream)
 
     async def protocol_send(self, event: Event) -> None:
         if isinstance(event, RawData):
-            await self._answer(event.data)
+            await self._send_in_pieces(event.data)
             return
         if isinstance(event, Updated):
             self.idle = event.idle
-            if event.idle and self._guests.crowded():
+            if event.idle and self._connections.crowded():
                 # The client may have sent many requests at once. Waiting connections go first.
                 await self.end()
                 return
         await super().protocol_send(event)
 
-    async def _answer(self, data: bytes) -> None:
+    async def _send_in_pieces(self, data: bytes) -> None:
         """Send data, piece by piece."""
         whole = memoryview(data)
         async with self.send_lock:
@@ -203,7 +203,7 @@ class _Connection(TCPServer):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 taken = False
                 # Shielded, so that a cancellation does not cut a short answer.
-                with trio.move_on_after(self._guests.answer_s, shield=True):
+                with trio.move_on_after(self._connections.answer_s, shield=True):
                     try:
                         await self.stream.send_all(whole[begin : begin + PIECE_BYTES])
                         taken = True
@@ -232,7 +232,7 @@ class _OpenConnections:
             return
         self._newcomers += 1
         try:
-            await self._room()
+            await self._wait_for_place()
         finally:
             self._newcomers -= 1
         connection = _Connection(app, config, context, stream, self)
@@ -252,9 +252,9 @@ class _OpenConnections:
         self._left.set()
         self._left = trio.Event()
 
-    async def _room(self) -> None:
+    async def _wait_for_place(self) -> None:
         while len(self._open) >= self._most:
-            waiting = next((each for each in self._open if each.idle), None)
+            waiting = next((connection for connection in self._open if connection.idle), None)
             if waiting is None:
                 await self._left.wait()
             else:

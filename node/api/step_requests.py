@@ -62,9 +62,9 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
     core = service.core
 
     def filed() -> StepAnswer:
-        said = decisions.submit(core, form, defaults_of(core, config))
-        withdraw_replaced(core, form, said.intent)
-        return said
+        answer = decisions.submit(core, form, defaults_of(core, config))
+        withdraw_replaced(core, form, answer.intent)
+        return answer
 
     answered = await service.call(filed)
     if _is_final(answered):
@@ -84,15 +84,15 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     with trio.move_on_after(wait_s):
         async with trio.open_nursery() as nursery:
 
-            async def follow(coalition: Service, own: bytes) -> None:
+            async def follow(coalition: Service, part: bytes) -> None:
                 # With several intents, time changes the answer, too.
                 slice_s = wait_s if len(intents) == 1 else LOOK_EVERY_S
-                while not await coalition.wait_for(own, lambda: _is_final(answer()), slice_s):
+                while not await coalition.wait_for(part, lambda: _is_final(answer()), slice_s):
                     pass
                 nursery.cancel_scope.cancel()
 
-            for deciding, own in intents:
-                nursery.start_soon(follow, service.of(deciding), own)
+            for deciding, share in intents:
+                nursery.start_soon(follow, service.of(deciding), share)
     return await service.call(answer, by_asset=True)
 
 
@@ -131,7 +131,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
     services = service.all()
     wanted = await service.call(
-        lambda: [(_partner_inputs(each.core, forms), _is_attested_in(each.core, forms)) for each in services]
+        lambda: [(_partner_inputs(part.core, forms), _is_attested_in(part.core, forms)) for part in services]
     )
     for coalition, (slots, attests) in zip(services, wanted, strict=True):
         if slots:
@@ -149,7 +149,7 @@ async def _hear_witnesses(service: Service) -> None:
     witnessed = await service.call(lambda: [service.of(core) for core in shared if core.log.witnessed()])
     with trio.move_on_after(left):
         # A node asks a witness before it reads its records.
-        while not service.core.is_set_back and not all(each.read_to_end for each in witnessed):  # noqa: ASYNC110
+        while not service.core.is_set_back and not all(part.read_to_end for part in witnessed):  # noqa: ASYNC110
             await trio.sleep(CONNECTED_EVERY_S)
 
 
@@ -228,7 +228,7 @@ def _partner_inputs(core: CoalitionCore, forms: Iterable[StepForm]) -> list[Inpu
                 continue
             if core.holdings.epoch.writer_of(asset) not in (None, core.identity.member):
                 slots[slot] = _slot(core, asset, entry.partition, realm)
-    return [slots[each] for each in sorted(slots)]
+    return [slots[slot] for slot in sorted(slots)]
 
 
 def _require_bounds(form: StepForm) -> None:
@@ -254,7 +254,7 @@ async def challenges_of(
 
     For a TPM all connected members are waited for, because a liar's secret does not unwrap.
     """
-    core, found = service.core, list[VerifiedRecord[Challenge]]()
+    core, challenges = service.core, list[VerifiedRecord[Challenge]]()
     epoch = await service.call(lambda: core.holdings.epoch)
     with trio.move_on_after(within_s):
         async with trio.open_nursery() as nursery:
@@ -262,13 +262,13 @@ async def challenges_of(
             async def ask(member: str) -> None:
                 answer = await service.answer_of(member, encode_frame(frame))
                 if (taken := await service.call(taken_challenge, core, member, answer)) is not None:
-                    found.append(taken)
-                if len(found) >= challengers_needed(epoch) and not frame.certificate:
+                    challenges.append(taken)
+                if len(challenges) >= challengers_needed(epoch) and not frame.certificate:
                     nursery.cancel_scope.cancel()
 
             for member in sorted(service.connected() & epoch.members.keys() - {core.identity.member}):
                 nursery.start_soon(service.unharmed, member, partial(ask, member))
-    return sorted(found, key=lambda challenge: challenge.id)
+    return sorted(challenges, key=lambda challenge: challenge.id)
 
 
 async def recent_challenges(service: Service) -> list[bytes]:
@@ -284,6 +284,6 @@ async def recent_challenges(service: Service) -> list[bytes]:
         return NEEDED_S if rules_read_freshness(core) else WANTED_S * is_old
 
     if service.connected() and (within_s := await service.call(wait_s)):
-        given = await challenges_of(service, AskChallengeFrame(), within_s)
-        recent.ids, recent.asked_at = tuple(each.id for each in given), core.clock.now()
+        challenges = await challenges_of(service, AskChallengeFrame(), within_s)
+        recent.ids, recent.asked_at = tuple(record.id for record in challenges), core.clock.now()
     return list(recent.ids)

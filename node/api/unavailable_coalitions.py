@@ -48,11 +48,11 @@ def require_none_out(core: CoalitionCore, asked: object) -> None:
             _require_intent(core, id_in_form(asked.intent, "intent"))
         case CheckForm() | PublishedForm() | ReleaseForm():
             version = id_in_form(asked.actuation, "actuation")
-            made = core.coalitions.holder(version, core).holdings.get(version)
-            if made is None:
+            record = core.coalitions.holder(version, core).holdings.get(version)
+            if record is None:
                 raise core.coalitions.out[0].refusal()
-            if isinstance(made.body, Actuation) and not isinstance(asked, ReleaseForm):
-                core.coalitions.require_open([made.body.asset])
+            if isinstance(record.body, Actuation) and not isinstance(asked, ReleaseForm):
+                core.coalitions.require_open([record.body.asset])
         case _:
             pass
 
@@ -62,14 +62,14 @@ def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAs
 
     Definitions that name such an asset still load, so their other steps run. Nothing can read the asset.
     """
-    rows, every, path = all_partner_assets(core), core.coalitions, home.partner_assets
-    if not every.are_several:
+    rows, cores, path = all_partner_assets(core), core.coalitions, home.partner_assets
+    if not cores.are_several:
         return rows
     before: list[PartnerAsset] = []
     with suppress(ConfigError, msgspec.MsgspecError, UnicodeError):
         before = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=list[PartnerAsset])
     listed = {row.asset for row in rows}
-    rows += [e for e in before if e.asset not in listed and any(out.covers(e.asset) for out in every.out)]
+    rows += [e for e in before if e.asset not in listed and any(out.covers(e.asset) for out in cores.out)]
     if rows != before:
         with suppress(ConfigError):
             write_file(path, msgspec.json.encode(rows))
@@ -77,12 +77,12 @@ def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAs
 
 
 def _require_intent(core: CoalitionCore, intent: bytes) -> None:
-    every = core.coalitions
-    ids = [intent, *map(bytes.fromhex, state_of(every.holder(intent, core), intent).together_with)]
-    held = [(holder := every.holder(each, core), holder.holdings.get(each)) for each in ids]
+    cores = core.coalitions
+    ids = [intent, *map(bytes.fromhex, state_of(cores.holder(intent, core), intent).together_with)]
+    held = [(holder := cores.holder(id_, core), holder.holdings.get(id_)) for id_ in ids]
     for holder, asked in held:
         if asked is not None and isinstance(asked.body, Intent):
-            every.require_open(group.asset for group in asked.body.classes)
-            every.require_open(slot[1] for slots in crossed_by(holder, asked.id).values() for slot in slots)
+            cores.require_open(group.asset for group in asked.body.classes)
+            cores.require_open(slot[1] for slots in crossed_by(holder, asked.id).values() for slot in slots)
     if any(asked is None for _, asked in held):
-        raise every.out[0].refusal()
+        raise cores.out[0].refusal()

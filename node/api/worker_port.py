@@ -60,9 +60,9 @@ class WorkersAccess(ApiAccess):
         self._home = home
         self._clock = clock
 
-    def caller(self, given: bytes) -> Caller | Problem:
+    def caller(self, bearer: bytes) -> Caller | Problem:
         try:
-            token = token_of(self._home, given)
+            token = token_of(self._home, bearer)
         except ConfigError as exc:
             log.warning("worker_token_unreadable", detail=str(exc))
             token = None

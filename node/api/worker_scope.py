@@ -109,10 +109,10 @@ def _require_intent(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> 
 
 
 def _require_version(core: CoalitionCore, worker: WorkerToken, version: bytes) -> None:
-    made = core.holdings.get(version, Actuation)
-    if made is not None:
-        _require_assets(core, worker, (made.body.asset,))
-        _require_intent(core, worker, made.body.intent)
+    record = core.holdings.get(version, Actuation)
+    if record is not None:
+        _require_assets(core, worker, (record.body.asset,))
+        _require_intent(core, worker, record.body.intent)
 
 
 def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None) -> None:
@@ -120,20 +120,20 @@ def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None
         if step.intent:
             _require_intent(core, worker, bytes.fromhex(step.intent))
         else:
-            _require_assets(core, worker, (str(each["asset"]) for each in step.assets))
+            _require_assets(core, worker, (str(output["asset"]) for output in step.assets))
             _require_realm(worker, step.realm)
 
 
 def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm) -> None:
     _require_assets(core, worker, form.assets)
-    known = _read_in(core, worker, form.run) if form.inputs else frozenset[bytes]()
+    known = _inputs_of_run(core, worker, form.run) if form.inputs else frozenset[bytes]()
     for read in form.inputs:
-        made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
-        if made is not None and made.id not in known:
-            _require_assets(core, worker, (made.body.asset,))
+        version = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+        if version is not None and version.id not in known:
+            _require_assets(core, worker, (version.body.asset,))
 
 
-def _read_in(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
+def _inputs_of_run(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
     """The versions that the worker's intents of a run rest on."""
     # No other id belongs to a run, and the store could not look for it.
     rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()

@@ -103,8 +103,8 @@ def __getattr__(name: str) -> object:
     """A name of this package, from the module that has it."""
     if name in __all__:
         for module in _MODULES:
-            found = vars(importlib.import_module(f"{__name__}.{module}")).get(name)
-            if found is not None:
-                globals()[name] = found
-                return found
+            value = vars(importlib.import_module(f"{__name__}.{module}")).get(name)
+            if value is not None:
+                globals()[name] = value
+                return value
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

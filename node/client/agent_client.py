@@ -61,8 +61,8 @@ class _Cancellable:
             self.cancel.watch(connection.sock)
 
         connection.connect = watched
-        found: http.client.HTTPConnection = connection
-        return found
+        typed: http.client.HTTPConnection = connection
+        return typed
 
     def failure(self, exc: OSError, timeout_s: float) -> NodeError:
         return self.address.failure(exc, timeout_s)

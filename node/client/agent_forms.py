@@ -28,18 +28,18 @@ WAIT_S_USUAL: Final = 20
 """With the 30 s of a query, a call stays within the minute after which common clients give up."""
 
 
-def _said(text: str, **bounds: Any) -> msgspec.Meta:
+def _doc(text: str, **bounds: Any) -> msgspec.Meta:
     return msgspec.Meta(description=text, **bounds)
 
 
 _Sql: TypeAlias = Annotated[
-    str, _said("One SELECT in the SQL of DuckDB.", min_length=1, max_length=STATEMENT_CHARS_MAX)
+    str, _doc("One SELECT in the SQL of DuckDB.", min_length=1, max_length=STATEMENT_CHARS_MAX)
 ]
 _Purpose: TypeAlias = Annotated[
-    str, _said("The purpose of the work. It is only needed if there are several.", max_length=64)
+    str, _doc("The purpose of the work. It is only needed if there are several.", max_length=64)
 ]
-_Asset: TypeAlias = Annotated[str, _said("The name of an asset, such as drafts/by_age.", max_length=255)]
-_Request: TypeAlias = Annotated[str, _said("The `request` of an earlier answer.", max_length=64)]
+_Asset: TypeAlias = Annotated[str, _doc("The name of an asset, such as drafts/by_age.", max_length=255)]
+_Request: TypeAlias = Annotated[str, _doc("The `request` of an earlier answer.", max_length=64)]
 
 
 class _Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -52,9 +52,9 @@ class Assets(_Arguments, frozen=True):
     Call it first. If a column has no type here, `DESCRIBE table` in `query` gives it.
     """
 
-    containing: Annotated[str, _said("Only assets whose name contains this text.", max_length=255)] = ""
+    containing: Annotated[str, _doc("Only assets whose name contains this text.", max_length=255)] = ""
     purpose: _Purpose = ""
-    after: Annotated[str, _said("The last `asset` of an answer that was cut.", max_length=512)] = ""
+    after: Annotated[str, _doc("The last `asset` of an answer that was cut.", max_length=512)] = ""
 
 
 class Query(_Arguments, frozen=True):
@@ -64,7 +64,7 @@ class Query(_Arguments, frozen=True):
     """
 
     sql: _Sql
-    rows: Annotated[int, _said("The most rows to return.", ge=1, le=ROWS_MAX)] = ROWS_USUAL
+    rows: Annotated[int, _doc("The most rows to return.", ge=1, le=ROWS_MAX)] = ROWS_USUAL
     purpose: _Purpose = ""
 
 
@@ -91,7 +91,7 @@ class Wait(_Arguments, frozen=True):
     """Wait for the decision on a deferred `query` or `make`, and then do it. Call it again if it is still deferred."""
 
     request: _Request
-    seconds: Annotated[int, _said("How long to wait at most.", ge=0, le=600)] = WAIT_S_USUAL
+    seconds: Annotated[int, _doc("How long to wait at most.", ge=0, le=600)] = WAIT_S_USUAL
 
 
 class Why(_Arguments, frozen=True):
@@ -120,8 +120,8 @@ class AgentForm:
 
     def run(self) -> str:
         """The id of the request. A ticket for it is good for nothing else."""
-        said = msgspec.json.encode([self.tool, self.arguments, self.nonce], order="sorted")
-        return f"mcp-{sha256(said).hex()[:32]}"
+        encoded = msgspec.json.encode([self.tool, self.arguments, self.nonce], order="sorted")
+        return f"mcp-{sha256(encoded).hex()[:32]}"
 
 
 @dataclass(frozen=True, slots=True)

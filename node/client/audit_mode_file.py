@@ -36,50 +36,50 @@ class Observed:
 
     def covers(self, asset: str) -> bool:
         """Whether an asset is in audit mode. `asset` is a whole id."""
-        found = (each for each in reversed(self.patterns) if pattern_matches(_bare(each), asset))
-        return not _ends(next(found, _NOT)) and (self.wish is None or self.wish.covers(asset))
+        matching = (rule for rule in reversed(self.patterns) if pattern_matches(_bare(rule), asset))
+        return not _ends(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
 
     def under(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
         """The patterns that overlap those of a coalition's policies, and the number of the others."""
-        wild = [each for each in governed if "*" in each]
+        wild = [pattern for pattern in governed if "*" in pattern]
         named = tuple(
             rule
             for rule in self.patterns
             if (bare := _bare(rule)) in governed
             or any(patterns_overlap(bare, pattern) for pattern in (governed if "*" in bare else wild))
         )
-        others = {each for each in self.patterns if not _ends(each)}.difference(named)
+        others = {rule for rule in self.patterns if not _ends(rule)}.difference(named)
         return () if all(map(_ends, named)) else named, len(others)
 
     def in_lower_case(self) -> Observed:
         return Observed(tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case())
 
     def start(self, pattern: str) -> Observed:
-        return self._then(pattern)
+        return self._with_rule(pattern)
 
     def end(self, pattern: str) -> Observed:
-        return self._then(_NOT + pattern)
+        return self._with_rule(_NOT + pattern)
 
     def words(self) -> str:
         """The patterns for people."""
-        said = ""
+        text = ""
         for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
-            between = "" if not said else "; also " if _ends(before) and not _ends(pattern) else ", "
-            said += between + (f"except {_bare(pattern)}" if _ends(pattern) else pattern)
-        return said
+            between = "" if not text else "; also " if _ends(before) and not _ends(pattern) else ", "
+            text += between + (f"except {_bare(pattern)}" if _ends(pattern) else pattern)
+        return text
 
-    def _then(self, rule: str) -> Observed:
+    def _with_rule(self, rule: str) -> Observed:
         """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
         pattern = _bare(rule)
-        rules = [each for each in self.patterns if not pattern_within(_bare(each), pattern)]
+        rules = [old for old in self.patterns if not pattern_within(_bare(old), pattern)]
         against = [
             index
-            for index, each in enumerate(rules)
-            if _ends(each) != _ends(rule) and patterns_overlap(_bare(each), pattern)
+            for index, old in enumerate(rules)
+            if _ends(old) != _ends(rule) and patterns_overlap(_bare(old), pattern)
         ]
         place = against[-1] + 1 if against else 0
         if not any(
-            _ends(each) == _ends(rule) and pattern_within(pattern, _bare(each)) for each in rules[place:]
+            _ends(old) == _ends(rule) and pattern_within(pattern, _bare(old)) for old in rules[place:]
         ):
             # The rules from here on do not contradict it, so it can stand with those of its kind.
             while place < len(rules) and _ends(rules[place]) != _ends(rule):
@@ -89,10 +89,10 @@ class Observed:
             rules.insert(place, rule)
         return Observed(
             tuple(
-                each
-                for index, each in enumerate(rules)
-                if not _ends(each)
-                or any(not _ends(other) and patterns_overlap(other, _bare(each)) for other in rules[:index])
+                kept
+                for index, kept in enumerate(rules)
+                if not _ends(kept)
+                or any(not _ends(other) and patterns_overlap(other, _bare(kept)) for other in rules[:index])
             )
         )
 

@@ -39,7 +39,7 @@ class HomeCoalition:
 
 def present(coalitions: Sequence[HomeCoalition]) -> list[HomeCoalition]:
     """The coalitions that the organization takes part in, or else all."""
-    return [each for each in coalitions if each.part == "member"] or list(coalitions)
+    return [entry for entry in coalitions if entry.part == "member"] or list(coalitions)
 
 
 def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalition:
@@ -50,9 +50,9 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
     """
     is_id = len(named) >= DIGITS_MIN
     fitting = [
-        each
-        for each in coalitions
-        if named in ("", each.name) or (is_id and each.coalition.startswith(named))
+        entry
+        for entry in coalitions
+        if named in ("", entry.name) or (is_id and entry.coalition.startswith(named))
     ]
     if not fitting:
         has = f"It belongs to: {listed(coalitions)}" if coalitions else "It belongs to none yet"
@@ -61,19 +61,19 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
         )
     first, *others = present(fitting)
     if others:
-        said = f"several coalitions could be meant: {listed([first, *others])}"
+        message = f"several coalitions could be meant: {listed([first, *others])}"
         raise UndecidedError(
-            "coalition_missing", said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
+            "coalition_missing", message, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
         )
     return first
 
 
-def label(one: HomeCoalition, coalitions: Sequence[HomeCoalition]) -> str:
+def label(entry: HomeCoalition, coalitions: Sequence[HomeCoalition]) -> str:
     """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
-    alike = present([each for each in coalitions if each.name == one.name])
-    return one.name if alike == [one] else one.coalition[:16]
+    alike = present([other for other in coalitions if other.name == entry.name])
+    return entry.name if alike == [entry] else entry.coalition[:16]
 
 
 def listed(coalitions: Sequence[HomeCoalition]) -> str:
-    words = ((each.name, label(each, coalitions)) for each in coalitions)
+    words = ((entry.name, label(entry, coalitions)) for entry in coalitions)
     return first_of([name if name == word else f"{word} ({name})" for name, word in words])

@@ -217,7 +217,7 @@ class WorkerAccess:
         rest = (parts.username, parts.password, parts.path.strip("/"), parts.query, parts.fragment)
         if parts.scheme != "https" or not host or not port or any(rest):
             raise ConfigError(wanted)
-        return TlsAddress(host, port, _trusting(self.ca))
+        return TlsAddress(host, port, _tls_context(self.ca))
 
 
 def worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess | None:
@@ -226,25 +226,25 @@ def worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess |
     Raises:
         ConfigError: a variable is missing, or the environment also names a home.
     """
-    given = {name: environment.get(name, "").strip() for name in WORKER_VARIABLES}
-    if not any(given.values()):
+    variables = {name: environment.get(name, "").strip() for name in WORKER_VARIABLES}
+    if not any(variables.values()):
         return None
     if environment.get(HOME_VARIABLE):
-        named = next(name for name, value in given.items() if value)
+        named = next(name for name, value in variables.items() if value)
         raise ConfigError(
             f"{HOME_VARIABLE} and {named} are both set: a program beside the node needs only {HOME_VARIABLE}, a worker"
             f" only {', '.join(WORKER_VARIABLES)}"
         )
-    missing = [name for name, value in given.items() if not value]
+    missing = [name for name, value in variables.items() if not value]
     if missing:
         raise ConfigError(
             f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} not set: a worker needs"
             f" {', '.join(WORKER_VARIABLES)}, as `comity worker issue` prints them"
         )
-    return WorkerAccess(*given.values())
+    return WorkerAccess(*variables.values())
 
 
-def _trusting(ca: str) -> ssl.SSLContext:
+def _tls_context(ca: str) -> ssl.SSLContext:
     """A context that trusts these certificates, and no others."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -268,11 +268,11 @@ def _certificates(ca: str) -> bytes:
     """
     if _BASE64.fullmatch(ca):
         return base64.b64decode(ca)
-    text = ca if _PEM.search(ca) else _read(Path(ca))
-    return b"".join(base64.b64decode(re.sub(r"\\n|\s", "", each)) for each in _PEM.findall(text))
+    text = ca if _PEM.search(ca) else _read_ca_file(Path(ca))
+    return b"".join(base64.b64decode(re.sub(r"\\n|\s", "", block)) for block in _PEM.findall(text))
 
 
-def _read(path: Path) -> str:
+def _read_ca_file(path: Path) -> str:
     try:
         with path.expanduser().open("rb") as file:
             data = file.read(CA_BYTES_MAX + 1)

@@ -176,7 +176,7 @@ class SourcesForm:
         if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
             raise Refused("form_invalid", f"sources: at most {SOURCE_FILES_MAX} files", 422)
         listed = {
-            at: list_digest({path: id_in_form(each, "sources") for path, each in self.lists[at].items()})
+            at: list_digest({path: id_in_form(digest, "sources") for path, digest in self.lists[at].items()})
             for at in used
         }
         return {name: source_digest(listed[at] for at in positions) for name, positions in wanted.items()}
@@ -184,8 +184,8 @@ class SourcesForm:
     def only(self, assets: Iterable[str]) -> SourcesForm:
         """The form for some of its assets."""
         wanted = {name: self.assets[name] for name in assets if name in self.assets}
-        moved = {at: new for new, at in enumerate(sorted({at for each in wanted.values() for at in each}))}
-        positions = {name: [moved[at] for at in each] for name, each in wanted.items()}
+        moved = {at: new for new, at in enumerate(sorted({at for old in wanted.values() for at in old}))}
+        positions = {name: [moved[at] for at in old] for name, old in wanted.items()}
         return SourcesForm([self.lists[at] for at in moved], positions)
 
 
@@ -376,7 +376,7 @@ class StepAnswer:
     @property
     def waits_for(self) -> list[TermForm]:
         """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
-        return [*self.declined, *self.needs, *(each for each in self.causes if each.code in _VOUCHER_LACKS)]
+        return [*self.declined, *self.needs, *(term for term in self.causes if term.code in _VOUCHER_LACKS)]
 
     @property
     def declined(self) -> list[TermForm]:

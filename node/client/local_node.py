@@ -108,7 +108,7 @@ class LocalNode:
         """The sentence for the step that starts the node or brings new rules into force, if a rule needs a review."""
         with contextlib.suppress(OSError, ConfigError):
             is_new = self.ruled and (self.digest_in_force() != self.rules_digest() or not answers(self.home))
-            if is_new and any(_NEEDS_REVIEW.search(each.read_bytes()) for each in self.rules.glob("*.cedar")):
+            if is_new and any(_NEEDS_REVIEW.search(path.read_bytes()) for path in self.rules.glob("*.cedar")):
                 return "a local node leaves out the rules that need a code review or a voucher. Production does not"
         return ""
 
@@ -118,16 +118,16 @@ class LocalNode:
         Raises:
             ConfigError: a file cannot be read.
         """
-        found = hashlib.sha256()
+        digest = hashlib.sha256()
         if self.ruled:
             try:
                 for path in sorted(
-                    each for each in self.rules.iterdir() if each.suffix in (".toml", ".cedar")
+                    file for file in self.rules.iterdir() if file.suffix in (".toml", ".cedar")
                 ):
-                    found.update(f"{path.name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}\0".encode())
+                    digest.update(f"{path.name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}\0".encode())
             except OSError as exc:
                 raise ConfigError(f"{exc.filename}: cannot be read: {exc.strerror}") from exc
-        return found.hexdigest()
+        return digest.hexdigest()
 
     def digest_in_force(self) -> str:
         """The digest of the rules by which the node decides; empty before it has any."""
@@ -169,13 +169,13 @@ class LocalNode:
                 ):
                     # Under the lock: the program of another process must not find this file empty.
                     (self.state / _PROJECT_FILE).write_text(str(self.project))
-                    said = self._said_by(action, lock)
-                    if "error" in said:
-                        raise ConfigError(str(said["error"]))
+                    report = self._spawn(action, lock)
+                    if "error" in report:
+                        raise ConfigError(str(report["error"]))
         except OSError as exc:
             raise ConfigError(f"the local node cannot be started in {self.state}: {exc}") from exc
 
-    def _said_by(self, action: str, lock: int) -> dict[str, Any]:
+    def _spawn(self, action: str, lock: int) -> dict[str, Any]:
         """Start the program, and return what it says when the node answers, or why there is none."""
         if self.log.exists() and self.log.stat().st_size > LOG_BYTES_MAX:
             self.log.unlink()
@@ -202,8 +202,8 @@ class LocalNode:
             line = process.stdout.readline(_ANSWER_BYTES)
         if not line:
             raise ConfigError(f"the local node did not start; its log is {self.log}")
-        said: dict[str, Any] = json.loads(line)
-        return said
+        report: dict[str, Any] = json.loads(line)
+        return report
 
 
 def answers(home: Path) -> bool:
@@ -262,7 +262,7 @@ def local_node_for(code: Path) -> LocalNode:
     code = code.resolve()
     above = [code, *code.parents]
     marks = (".git", "pyproject.toml")
-    roots = (i for mark in marks for i, each in enumerate(above) if (each / mark).exists())
+    roots = (i for mark in marks for i, folder in enumerate(above) if (folder / mark).exists())
     # Folders further up may belong to somebody else.
     root = next(roots, 1 if (code / "__init__.py").is_file() else 0)
     for folder in above[: root + 1]:
@@ -283,8 +283,8 @@ def local_node_at(home: Path) -> LocalNode | None:
 def latest_local_node(folder: Path) -> LocalNode | None:
     """The local node that was used last, of the project that a folder is in. None if that project has none."""
     folder = folder.resolve()
-    own = local_node_for(folder)
-    found: list[tuple[int, float, LocalNode]] = []
+    here = local_node_for(folder)
+    candidates: list[tuple[int, float, LocalNode]] = []
     with contextlib.suppress(ConfigError, OSError):
         for mark in state_folder().glob(f"*/*/{_IN_FORCE}"):
             node = local_node_at(mark.parent)
@@ -293,11 +293,11 @@ def latest_local_node(folder: Path) -> LocalNode | None:
             # Code may lie below the root of a repository, and have its rules there.
             is_below = (folder / ".git").exists() and node.project.is_relative_to(folder)
             is_around = folder.is_relative_to(node.project) and not (
-                own.ruled and node.project != own.project
+                here.ruled and node.project != here.project
             )
-            if is_around or (is_below and not own.ruled):
-                found.append((len(node.project.parts) if is_around else 0, mark.stat().st_mtime, node))
-    return max(found, key=lambda candidate: candidate[:2])[2] if found else None
+            if is_around or (is_below and not here.ruled):
+                candidates.append((len(node.project.parts) if is_around else 0, mark.stat().st_mtime, node))
+    return max(candidates, key=lambda candidate: candidate[:2])[2] if candidates else None
 
 
 def state_folder() -> Path:

@@ -204,8 +204,8 @@ class NodeClient:
             how = how_to_stop(Path(home) / _SOCKET_NAME)
             first = f"stop the node ({how}). Then " if how else ""
             cure = f"{first}start it with `comity node start --home {shlex.quote(str(home))}`, which makes the token"
-            said = OTHER_USER if isinstance(exc, PermissionError) else cure
-            raise ConfigError(f"the token {path} cannot be read ({exc.strerror}); {said}") from exc
+            hint = OTHER_USER if isinstance(exc, PermissionError) else cure
+            raise ConfigError(f"the token {path} cannot be read ({exc.strerror}); {hint}") from exc
         try:
             token = data.decode("ascii").strip()
         except UnicodeDecodeError as exc:
@@ -350,12 +350,12 @@ class NodeClient:
         """The own versions that are out of date. For the exchange, only those whose copies are to be deleted."""
         from comity.node.client.governance_forms import OldVersion
 
-        found: list[OldVersion] = []
+        old: list[OldVersion] = []
         while page := self._get(
-            f"/v1/out-of-date?place={place}&after={found[-1].actuation if found else ''}", list[OldVersion]
+            f"/v1/out-of-date?place={place}&after={old[-1].actuation if old else ''}", list[OldVersion]
         ):
-            found += page
-        return found
+            old += page
+        return old
 
     def deleted(self, form: DeletionForm) -> DeletionAnswer:
         """Have the node sign that a store has no file left of a version that is out of date."""
@@ -448,7 +448,7 @@ class NodeClient:
             chosen: the versions that are wanted, a page at a time, the newest first.
         """
         queries = [_partition_query(partition), chosen.query() if chosen is not None else ""]
-        query = "?" + "&".join(each[1:] for each in queries if each)
+        query = "?" + "&".join(part[1:] for part in queries if part)
         return self._json(f"/v1/lineage/{_quoted(asset, safe='/')}{query}")
 
     def bundle(self, target: str, partition: str | None = None) -> bytes:
@@ -577,8 +577,8 @@ class NodeClient:
     def _json(self, path: str, form: object = None) -> T:  # type: ignore[type-var]  # the caller says which type
         """Send a form, or ask for what is at a path. The answer has plain values, whose types are not checked."""
         body = msgspec.json.encode(form) if form is not None else None
-        found: T = _decoded_json(self._exchange("GET" if body is None else "POST", path, body))
-        return found
+        answer: T = _decoded_json(self._exchange("GET" if body is None else "POST", path, body))
+        return answer
 
     def _post(self, path: str, form: object, answer: type[T], wait_s: float = 0.0) -> T:
         return _decoded(self._exchange("POST", path, msgspec.json.encode(form), wait_s), answer)
@@ -696,8 +696,8 @@ def _decoded(data: bytes, answer: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=answer)
     except (msgspec.DecodeError, RecursionError) as exc:
-        said = f"the node's answer is not the promised form: {exc}"
-        raise AnswerInvalidError(said, hint="the node and the client may have different versions") from exc
+        message = f"the node's answer is not the promised form: {exc}"
+        raise AnswerInvalidError(message, hint="the node and the client may have different versions") from exc
 
 
 def _decoded_json(data: bytes) -> Any:

@@ -24,9 +24,9 @@ def plain(value: object) -> Any:
                 if getattr(value, name) is not None and name not in ("salt", "critical")
             }
         case tuple() | list() | frozenset():
-            return [plain(each) for each in cast("Iterable[object]", value)]
+            return [plain(part) for part in cast("Iterable[object]", value)]
         case dict():
-            return {str(key): plain(each) for key, each in cast("dict[object, object]", value).items()}
+            return {str(key): plain(part) for key, part in cast("dict[object, object]", value).items()}
         case _:
             return value
 

@@ -44,8 +44,8 @@ def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: st
     named = record_id.hex()[:16]
     if not kind:
         return Refused("not_found", otherwise, 404, hint)
-    said = f"{named} is of kind {kind.replace('_', ' ')}, but {wanted} is needed here"
-    return Refused("not_found", said, 404, f"comity record show {named} says what it is")
+    message = f"{named} is of kind {kind.replace('_', ' ')}, but {wanted} is needed here"
+    return Refused("not_found", message, 404, f"comity record show {named} says what it is")
 
 
 def id_in_form(text: str, what: str) -> bytes:

@@ -248,8 +248,8 @@ class Program:
             ProgramEndedError: it cannot be started, has ended, is late or stopped, or gives no such answer.
         """
         try:
-            said = self._answer(msgspec.json.encode(job), within_s, is_stopped)
-            return msgspec.json.decode(said, type=Done)
+            line = self._answer(msgspec.json.encode(job), within_s, is_stopped)
+            return msgspec.json.decode(line, type=Done)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
             raise ProgramEndedError(f"{exc} (status {status})", late=isinstance(exc, TimeoutError)) from exc
@@ -267,12 +267,12 @@ class Program:
                 start_new_session=True,
             )
         process: Any = self._process
-        asked, said, ends = memoryview(line + b"\n"), bytearray(), time.monotonic() + within_s
+        unsent, received, ends = memoryview(line + b"\n"), bytearray(), time.monotonic() + within_s
         os.set_blocking(process.stdin.fileno(), False)
         with selectors.DefaultSelector() as ready:
             ready.register(process.stdout, selectors.EVENT_READ)
             ready.register(process.stdin, selectors.EVENT_WRITE)
-            while not said.endswith(b"\n"):
+            while not received.endswith(b"\n"):
                 events = ready.select(LOOK_S)
                 if is_stopped():
                     raise InterruptedError("the job was cancelled")
@@ -280,14 +280,14 @@ class Program:
                     raise TimeoutError("the time is over")
                 for key, _ in events:
                     if key.fileobj is process.stdin:
-                        asked = asked[process.stdin.write(asked) or 0 :]
-                        if not asked:
+                        unsent = unsent[process.stdin.write(unsent) or 0 :]
+                        if not unsent:
                             ready.unregister(process.stdin)
-                    elif (part := os.read(key.fd, 1_048_576)) and len(said) < ANSWER_BYTES_MAX:
-                        said += part
+                    elif (part := os.read(key.fd, 1_048_576)) and len(received) < ANSWER_BYTES_MAX:
+                        received += part
                     else:
                         raise EOFError("it has ended without an answer")
-        return said
+        return received
 
     def kill(self) -> None:
         """End the program. Any thread may call this."""

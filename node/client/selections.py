@@ -53,8 +53,8 @@ class Selection:
             "member": self.member,
             "limit": self.limit,
         }
-        given = {name: value for name, value in fields.items() if value}
-        return f"?{urllib.parse.urlencode(given, errors='surrogateescape')}" if given else ""
+        filters = {name: value for name, value in fields.items() if value}
+        return f"?{urllib.parse.urlencode(filters, errors='surrogateescape')}" if filters else ""
 
 
 @dataclass(frozen=True, slots=True)

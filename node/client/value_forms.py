@@ -58,10 +58,10 @@ class PermitValues:
 
     def of(self, asset: str) -> PermitValues:
         """The same for one output."""
-        return replace(self, earlier={name: each for name, each in self.earlier.items() if name == asset})
+        return replace(self, earlier={name: past for name, past in self.earlier.items() if name == asset})
 
     def replaced(self) -> list[Replaced]:
-        return [one for each in self.earlier.values() for one in each.replaced]
+        return [column for past in self.earlier.values() for column in past.replaced]
 
     def by_agent(self) -> str:
-        return max((each.by_agent for each in self.earlier.values()), default="")
+        return max((past.by_agent for past in self.earlier.values()), default="")
