@@ -25,7 +25,7 @@ def has_library() -> bool:
 
 def lake_in(value: Any, where: Where, *, as_loaded: bool = False) -> Lake | None:
     """The newest snapshot of a `DeltaTable` or of a table of pyiceberg, or its own; None for any other value."""
-    libraries = {each.__module__.partition(".")[0] for each in value.__class__.__mro__}
+    libraries = {base.__module__.partition(".")[0] for base in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
         from comity.steps.lakes.delta import delta_at
 

@@ -41,18 +41,18 @@ class Delta(Lake):
         self._store = store_of(table, options)
         self.schema = pa.schema(table.schema().to_arrow())
         self.fields = [
-            json.dumps([each["name"], each["type"], _physical(each["metadata"])], sort_keys=True)
-            for each in json.loads(table.schema().to_json())["fields"]
+            json.dumps([field["name"], field["type"], _physical(field["metadata"])], sort_keys=True)
+            for field in json.loads(table.schema().to_json())["fields"]
         ]
         self._shown = _by_physical_name(table.schema().to_json())
         self._partitions: dict[str, dict[str, Any]] = {}
         # A partition can only be told apart if the table keeps it in files of its own.
         columns, self._test = table.metadata().partition_columns, pc.scalar(True)
         for name in (name for name in where if name in columns):
-            self._test &= _among(name, self.schema.field(name).type, where[name])
-        self.files = frozenset(self._listed(columns))
+            self._test &= _partition_test(name, self.schema.field(name).type, where[name])
+        self.files = frozenset(self._data_files(columns))
 
-    def _listed(self, columns: Sequence[str]) -> Iterator[DataFile]:
+    def _data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
         # The library cannot flatten the list itself if only some files have a deletion vector.
         added = pa.table(self._table.get_add_actions()).flatten()
         added = added.rename_columns(
@@ -61,29 +61,29 @@ class Delta(Lake):
         if not added.num_rows:
             return
         values = pa.table({name: added[f"partition.{name}"] for name in columns} | {"": range(len(added))})
-        values, vectors = values.filter(self._test), self._vectors()
+        values, vectors = values.filter(self._test), self._vector_hashes()
         added = added.select(["path", "size_bytes", "num_records"]).take(values[""])
-        for action, own in zip(added.to_pylist(), values.to_pylist(), strict=True):
+        for action, keys in zip(added.to_pylist(), values.to_pylist(), strict=True):
             name = unquote(action["path"])
             deleted = sorted(vectors.get(name.rpartition("/")[2], ()))
-            facts = (*(json.dumps([column, own[column]], default=str) for column in columns), *deleted)
-            self._partitions[name], rows = own, 0 if deleted else action["num_records"] or 0
+            facts = (*(json.dumps([column, keys[column]], default=str) for column in columns), *deleted)
+            self._partitions[name], rows = keys, 0 if deleted else action["num_records"] or 0
             yield DataFile(self._file(name, action["size_bytes"]), rows, facts, hides_rows=bool(deleted))
 
-    def _vectors(self) -> dict[str, list[str]]:
+    def _vector_hashes(self) -> dict[str, list[str]]:
         """The hashes of the deletion vectors, by the last part of their data file's name."""
-        found: dict[str, list[str]] = {}
+        hashes: dict[str, list[str]] = {}
         if "deletionVectors" in (self._table.protocol().reader_features or ()):
             for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
                 for path, stays in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
                     digest = hashlib.sha256(stays.values.to_numpy(zero_copy_only=False).tobytes()).hexdigest()
-                    found.setdefault(unquote(path).rpartition("/")[2], []).append(digest)
-        return found
+                    hashes.setdefault(unquote(path).rpartition("/")[2], []).append(digest)
+        return hashes
 
     def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
-        wanted = {each.file.name for each in files}
+        wanted = {data.file.name for data in files}
         try:
-            fragments = {each.path: each for each in self._table.to_pyarrow_dataset().get_fragments()}
+            fragments = {part.path: part for part in self._table.to_pyarrow_dataset().get_fragments()}
         except import_module("deltalake.exceptions").DeltaProtocolError:
             # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
             scan = self._table.scan(list(dict.fromkeys([*names, *self.where])))
@@ -173,13 +173,13 @@ def _by_physical_name(schema: str) -> dict[str, str]:
 
 def _physical(metadata: Mapping[str, object]) -> list[object]:
     """The id and the name under which files keep a renamed column."""
-    return [metadata.get(f"delta.columnMapping.{each}") for each in ("id", "physicalName")]
+    return [metadata.get(f"delta.columnMapping.{key}") for key in ("id", "physicalName")]
 
 
-def _among(name: str, kind: Any, wanted: Any) -> Any:
+def _partition_test(name: str, kind: Any, wanted: Any) -> Any:
     """The test of a partition column."""
     if isinstance(wanted, str):
         is_time = pa.types.is_timestamp(kind)
         return pc.field(name) == pa.scalar(wanted).cast(pa.timestamp("us") if is_time else kind).cast(kind)
-    start, end = (pa.scalar(each).cast(kind, safe=False) for each in wanted)
+    start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in wanted)
     return (pc.field(name) == start) | ((pc.field(name) > start) & (pc.field(name) < end))

@@ -42,10 +42,10 @@ class History(ABC):
     tags: Sequence[str] = ()
 
     def __init__(self, lake: Lake, files: Any) -> None:
-        self.lake, self._files, self._folder = lake, files, _local(lake.location)
+        self.lake, self._files, self._folder = lake, files, _local_path(lake.location)
         self.named, self.shared, self.apart = set[str](), dict[str, str](), set[str]()
         self._abandoned_before = time.time() - UNCOMMITTED_S
-        listed = dict(self._listed())
+        listed = dict(self._file_times())
         logs = [log for log in map(_LOG.fullmatch, listed) if log is not None]
         if len({log[2].partition("/")[0] for log in logs if not log[1]}) > 1:
             raise ConfigError(
@@ -70,13 +70,13 @@ class History(ABC):
     def old_files(self) -> list[str]:
         """The files to delete. Each comes before the files that name it, so a second attempt finds the rest."""
         abandoned = {name for name, at in self.modified.items() if at < self._abandoned_before}
-        own = self.named | {name for name in abandoned if self._is_writers(name)}
+        own = self.named | {name for name in abandoned if self._is_writer_path(name)}
         old = own.intersection(self.modified).difference(self.needed(), self.shared)
         return sorted(
             old, key=lambda name: (bool(_LOG.fullmatch(name)), name.endswith(".avro"), "/snap-" in name, name)
         )
 
-    def _is_writers(self, name: str) -> bool:
+    def _is_writer_path(self, name: str) -> bool:
         """Whether a file lies where writers put theirs. Other folders are somebody's own."""
         return bool(
             re.fullmatch(
@@ -100,12 +100,12 @@ class History(ABC):
         """The name of a file in the folder, however a log spells it. Other files keep an absolute name."""
         if "://" not in path and not path.startswith(("/", "file:")):
             path = f"{self.lake.location}/{path}"
-        if (local := _local(path)) is not None:
+        if (local := _local_path(path)) is not None:
             return str(local).removeprefix(f"{self._folder}/")
         # One bucket has several schemes, such as s3 and s3a.
         return path.partition(":")[2].removeprefix(f"{self.lake.location.partition(':')[2]}/")
 
-    def _listed(self) -> Iterator[tuple[str, float]]:
+    def _file_times(self) -> Iterator[tuple[str, float]]:
         if self._folder is None:
             listed = self._files.get_file_info(import_module("pyarrow.fs").FileSelector("", recursive=True))
             yield from ((info.path, info.mtime.timestamp()) for info in listed if info.is_file)
@@ -127,7 +127,7 @@ class History(ABC):
         )
 
 
-def _local(location: str) -> Path | None:
+def _local_path(location: str) -> Path | None:
     path = re.sub(r"^file:(//)?", "", location)
     return None if "://" in path else Path(path).resolve()
 

@@ -25,10 +25,12 @@ class Iceberg(Lake):
     def __init__(self, table: Any, where: Where, snapshot: int | None = None) -> None:
         super().__init__(table.location(), where)
         self._table, self.name = table, f"the Iceberg table {'.'.join(table.name())}"
-        self.schema = pa.schema(each.remove_metadata() for each in table.schema().as_arrow())
+        self.schema = pa.schema(field.remove_metadata() for field in table.schema().as_arrow())
         self.fields = [
-            json.dumps([each.field_id, each.name, str(each.field_type), each.initial_default], default=str)
-            for each in table.schema().fields
+            json.dumps(
+                [field.field_id, field.name, str(field.field_type), field.initial_default], default=str
+            )
+            for field in table.schema().fields
         ]
         scan, terms = table.scan(snapshot_id=snapshot), import_module("pyiceberg.expressions")
         for name, wanted in where.items():
@@ -36,15 +38,15 @@ class Iceberg(Lake):
                 scan = scan.filter(terms.EqualTo(name, wanted))
             else:
                 is_date = pa.types.is_date(self.schema.field(name).type)
-                start, end = ((each.date() if is_date else each).isoformat() for each in wanted)
+                start, end = ((bound.date() if is_date else bound).isoformat() for bound in wanted)
                 scan = scan.filter(
                     terms.And(terms.GreaterThanOrEqual(name, start), terms.LessThan(name, end))
                 )
-        self._tasks = {self._described(task): task for task in scan.plan_files()}
+        self._tasks = {self._data_file(task): task for task in scan.plan_files()}
         self.files = frozenset(self._tasks)
         self._entries = {data.file.name: task.file for data, task in self._tasks.items()}
 
-    def _described(self, task: Any) -> DataFile:
+    def _data_file(self, task: Any) -> DataFile:
         def file(listed: Any) -> File:
             return self._file(listed.file_path.removeprefix(f"{self.location}/"), listed.file_size_in_bytes)
 
@@ -55,9 +57,9 @@ class Iceberg(Lake):
         )
 
     def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
-        table, every = self._table, import_module("pyiceberg.expressions").AlwaysTrue()
+        table, all_rows = self._table, import_module("pyiceberg.expressions").AlwaysTrue()
         reader = import_module("pyiceberg.io.pyarrow").ArrowScan
-        scan = reader(table.metadata, table.io, table.schema().select(*names), every)
+        scan = reader(table.metadata, table.io, table.schema().select(*names), all_rows)
         for data_file in sorted(files, key=lambda data_file: data_file.file.name):
             yield scan.to_table([self._tasks[data_file]]).select(names)
 

@@ -16,7 +16,7 @@ class IcebergHistory(History):
     """Raises: ConfigError: there is no such catalog or table, or the table may not be pruned."""
 
     def __init__(self, catalog: str, name: str) -> None:
-        table = self._table = _loaded(catalog, name)
+        table = self._table = _prunable_table(catalog, name)
         io = import_module("pyiceberg.io.pyarrow").PyArrowFileIO(table.io.properties)
         scheme, host, path = io.parse_location(table.location())
         files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
@@ -71,16 +71,16 @@ class IcebergHistory(History):
             if name in committed:
                 committed.update(self.name_of(entry.metadata_file) for entry in version.metadata.metadata_log)
                 snapshots |= {snapshot.snapshot_id: snapshot for snapshot in version.snapshots()}
-                self.named.update(self._own_files(version))
+                self.named.update(self._metadata_files(version))
             else:
                 self._share_with(version, f"another table or writer ({name})")
         self.named.update(self._files_of(table, snapshots.values(), with_deleted=True))
 
     def _share_with(self, other: Any, user: str) -> None:
-        for name in (*self._own_files(other), *self._files_of(other, other.snapshots())):
+        for name in (*self._metadata_files(other), *self._files_of(other, other.snapshots())):
             self.shared.setdefault(name, user)
 
-    def _own_files(self, table: Any) -> list[str]:
+    def _metadata_files(self, table: Any) -> list[str]:
         statistics = (*table.metadata.statistics, *getattr(table.metadata, "partition_statistics", ()))
         return [
             self.name_of(table.metadata_location),
@@ -103,7 +103,7 @@ class IcebergHistory(History):
         staying = (
             snapshot for snapshot in self._table.snapshots() if snapshot.snapshot_id not in self._expired
         )
-        return {*self._own_files(self._table), *self._files_of(self._table, staying)} - self._superseded
+        return {*self._metadata_files(self._table), *self._files_of(self._table, staying)} - self._superseded
 
     def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         table = self._table
@@ -156,7 +156,7 @@ class IcebergHistory(History):
             change._apply(tuple(removals), tuple(unmoved))  # noqa: SLF001  # the public ways need a commit each
 
 
-def _loaded(catalog: str, name: str) -> Any:
+def _prunable_table(catalog: str, name: str) -> Any:
     try:
         table = import_module("pyiceberg.catalog").load_catalog(catalog).load_table(name)
     except import_module("pyiceberg.exceptions").NoSuchTableError:

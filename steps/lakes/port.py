@@ -174,13 +174,13 @@ class Lake(ABC):
         stamp = [size]
         if scheme in ("", "file"):
             with contextlib.suppress(OSError):
-                found = Path(path).stat()
-                stamp += [found.st_size, found.st_mtime_ns, found.st_ctime_ns]
+                status = Path(path).stat()
+                stamp += [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
         return File(name, _hashed([name, stamp]))
 
     def rows(self, files: Collection[DataFile]) -> int:
-        if all(each.rows for each in files):
-            return sum(each.rows for each in files)
+        if all(data.rows for data in files):
+            return sum(data.rows for data in files)
         return sum(map(len, self.parts(self.schema.names[:1], files)))
 
     def is_empty(self, name: str) -> bool:
@@ -220,7 +220,7 @@ class Lake(ABC):
             return [file.name, known[file.mark][0]]
 
         files = sorted(
-            [entry(one.file), list(one.facts), sorted(map(entry, one.deletes))] for one in self.files
+            [entry(data.file), list(data.facts), sorted(map(entry, data.deletes))] for data in self.files
         )
         return MeasuredVersion(
             _hashed([self.format, self._bound(), files]),
@@ -236,29 +236,29 @@ class Lake(ABC):
         """The fields in the digest. A partition goes without the columns that the write of another one has added."""
         if not self.where or not self.files:
             return sorted(self.fields)
-        with self._open(min(each.file.name for each in self.files)) as opened:
-            own = pq.read_schema(opened).names
+        with self._open(min(data.file.name for data in self.files)) as opened:
+            in_file = pq.read_schema(opened).names
         return sorted(
             field
             for name, field in zip(self.schema.names, self.fields, strict=True)
-            if name in own or not self.is_empty(name)
+            if name in in_file or not self.is_empty(name)
         )
 
     def _marks(self) -> set[str]:
-        return {file.mark for each in self.files for file in (each.file, *each.deletes)}
+        return {file.mark for data in self.files for file in (data.file, *data.deletes)}
 
     def noted(self) -> Hashes:
         """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
-        with contextlib.suppress(Exception), self._open(self._note()) as opened:
+        with contextlib.suppress(Exception), self._open(self._note_name()) as opened:
             return msgspec.json.decode(opened.read(), type=Hashes)
         return {}
 
     def note(self, hashes: Hashes) -> None:
         """Keep the hashes for the next write. If that fails, the next write hashes all files."""
-        with contextlib.suppress(Exception), self._open(self._note(), to_write=True) as opened:
+        with contextlib.suppress(Exception), self._open(self._note_name(), to_write=True) as opened:
             opened.write(msgspec.json.encode({mark: hashes[mark] for mark in self._marks()}))
 
-    def _note(self) -> str:
+    def _note_name(self) -> str:
         return f"{_NOTES}/{_hashed(str(sorted(self.where.items())))}.json"
 
 

@@ -19,15 +19,15 @@ def misfit(schema: Any, permitted: PermittedOutput) -> str:
     """Why a table with these columns cannot take rows under a permit; empty if it can."""
     allowed = allowed_names(schema.names, permitted, any_case)
     changes = changes_of_columns(allowed, permitted)
-    blank = {each.column for each in changes if each.code == FIXED and not each.how}
+    blank = {change.column for change in changes if change.code == FIXED and not change.how}
     for field in schema:
         if not field.nullable and (field.name in blank or field.name not in allowed):
             return f"requires values in the column {field.name!r}, which the permit withholds"
     for change in changes:
         kind, is_year = schema.field(change.column).type, change.amount == "year"
-        is_other = change.code == PSEUDONYM or (change.code == COARSER and change.how != "step")
+        is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.how != "step")
         if (
-            is_other
+            is_retyped
             and kind not in TEXTS
             and not (is_year and str(kind).startswith(("int", "float", "double")))
         ):

@@ -57,7 +57,7 @@ class Search:
         }
         hiding = {data.file.name for data in history.lake.files if data.hides_rows}
         findings += self._in_logs(current)
-        names = sorted({*current, *self._others()})
+        names = sorted({*current, *self._files_left()})
         for done, name in enumerate(names):
             progress("searching files", done, len(names))
             try:
@@ -65,7 +65,7 @@ class Search:
             except (OSError, pa.ArrowException):
                 continue
             self.searched.add(name)
-            beyond = self._beyond(columns)
+            beyond = self._not_permitted(columns)
             has_deleted_rows = name not in current or current[name] in hiding
             if beyond or (has_deleted_rows and self._filters_rows()):
                 remedy = self._rewriting(beyond) if name in current else self._kept_by(name)
@@ -77,9 +77,9 @@ class Search:
     def not_searched(self) -> list[str]:
         """Links, other tables, and files that are neither Parquet nor a part of the log."""
         current = {self.history.name_of(data.file.name) for data in self.history.lake.files}
-        return sorted({*current, *self._others(), *self.history.apart} - self.searched)
+        return sorted({*current, *self._files_left(), *self.history.apart} - self.searched)
 
-    def _others(self) -> set[str]:
+    def _files_left(self) -> set[str]:
         left = set(self.history.modified).difference(self.skipped, self.searched)
         return {name for name in left if not _WITHOUT_ROWS.fullmatch(name)}
 
@@ -130,10 +130,10 @@ class Search:
         if name not in self._shown:
             parts = (part[name] for part in self.history.lake.parts([name], self.history.lake.files))
             columns = (FileColumn(name, "shown", name, part.type, part.drop_null) for part in parts)
-            self._shown[name] = any(self._beyond([column]) for column in columns)
+            self._shown[name] = any(self._not_permitted([column]) for column in columns)
         return self._shown[name]
 
-    def _beyond(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
+    def _not_permitted(self, columns: Sequence[FileColumn]) -> list[FileColumn]:
         """The columns that break a permit. Only a step gets the entries of lists."""
         beyond: list[FileColumn] = []
         for permitted in self.permits:

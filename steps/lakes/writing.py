@@ -102,7 +102,7 @@ class LakeOutput:
         if mode == self._mode:
             return
         self._mode, permitted = mode, self._held.permitted
-        _require_keys(mode, permitted)
+        _require_keys_kept(mode, permitted)
         with readable():
             lake = self._before = None if mode.replaces_schema else self._opened()
             if lake is not None and self._held.restricts and (why := misfit(lake.schema, permitted)):
@@ -123,11 +123,11 @@ class LakeOutput:
                     self._require_old_rows(lake, is_met=is_met)
             except UnwritableError as exc:
                 rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
-                said = (
+                problem = (
                     f"{lake.name} would keep old rows, and {_fact(exc)}{rules}. Comity changes no old rows."
                     f" Update or delete them yourself, or start anew. {mode.rebuild}"
                 )
-                raise unwritable(exc.cause.code, said, **exc.cause.parameters) from None
+                raise unwritable(exc.cause.code, problem, **exc.cause.parameters) from None
             if not is_recorded or self._files_met(lake) not in previous.media_type:
                 self._require_files(lake, lake.files)
             self._old = lake.files
@@ -154,11 +154,11 @@ class LakeOutput:
                 )
                 known = new[name].take(rows.join(old, keys, join_type="left semi")[""])
                 if not meets(known, flag, PermitValues()):
-                    said = (
+                    problem = (
                         f"a row is flagged in {name!r}, and the merge would keep its old row in {lake.name}. Comity"
                         " changes no old rows: delete the rows with the flagged keys from the table, or overwrite it"
                     )
-                    raise unwritable("staged_values_not_permitted", said, column=name)
+                    raise unwritable("staged_values_not_permitted", problem, column=name)
 
     def fitted(self, value: Any, kept: RestrictedTable | None) -> Any:
         """The restricted value as the table takes it."""
@@ -167,7 +167,7 @@ class LakeOutput:
         schema = self._before.schema if self._before is not None else pa.schema([])
         replaced = replaced_names(schema.names, self._held.permitted)
         value = fitted(value, schema, kept.columns_withheld, replaced)
-        if self._before and self._old and self._mode and self._mode.merge_on and self._groups():
+        if self._before and self._old and self._mode and self._mode.merge_on and self._group_terms():
             self._require_groups_stay(self._before, value, list(self._mode.merge_on))
         return value
 
@@ -179,27 +179,27 @@ class LakeOutput:
             lake = lake or self._opened()
             if lake is None:
                 raise FileNotFoundError
-            found, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
+            content, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
             self._require_new_rows(lake, given)
             # A merge writes old rows into new files.
             moved = self._before.rows(gone) if self._before is not None else 0
-            has_old = bool(self._old) or (given.is_counted and found.rows > given.rows)
+            has_old = bool(self._old) or (given.is_counted and content.rows > given.rows)
             if limits(self._held.permitted):
                 known = replace(given, rows=given.rows + moved, distinct={} if gone else given.distinct)
-                checked = within_permit(found, lake.seen(new), self._held, replace(known, had_data=True))
-                found = replace(checked, rows=found.rows)
+                checked = within_permit(content, lake.seen(new), self._held, replace(known, had_data=True))
+                content = replace(checked, rows=content.rows)
                 self._require_files(lake, new if self._has_old_fields(lake) else lake.files)
                 # A merge can take rows out of a group, and so can the bounds of a partition.
-                if self._groups() and (gone or lake.rows(new) < given.rows):
+                if self._group_terms() and (gone or lake.rows(new) < given.rows):
                     # The check has to know if the ids of persons are replaced.
                     codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(self._held.permitted) else ()))
-                    terms = [each for each in self._held.permitted.obligations if each.code in codes]
-                    self._checked(found, lake, replace(self._held.permitted, obligations=terms))
+                    terms = [term for term in self._held.permitted.obligations if term.code in codes]
+                    self._checked(content, lake, replace(self._held.permitted, obligations=terms))
         lake.note(self._hashes)
-        met = self._met(lake) + self._files_met(lake) if found.columns else ""
-        older = [name for name in found.columns if has_old and not named(self._empty, name)]
-        found = replace(found, media_type=found.media_type + met, older_columns=older)
-        return with_older_rows(found, kept=has_old)
+        met = self._met(lake) + self._files_met(lake) if content.columns else ""
+        older = [name for name in content.columns if has_old and not named(self._empty, name)]
+        content = replace(content, media_type=content.media_type + met, older_columns=older)
+        return with_older_rows(content, kept=has_old)
 
     def adopted(self, lake: Lake, measurement: MeasuredVersion) -> MeasuredVersion:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
@@ -287,10 +287,10 @@ class LakeOutput:
     ) -> MeasuredVersion:
         """The content with its permitted columns, after a look at all rows."""
         held = replace(self._held, permitted=permitted or self._held.permitted)
-        given = ValueSummary(
+        summary = ValueSummary(
             names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True
         )
-        return within_permit(measurement, seen or lake.seen(lake.files), held, given)
+        return within_permit(measurement, seen or lake.seen(lake.files), held, summary)
 
     def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
         try:
@@ -327,24 +327,24 @@ class LakeOutput:
     def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
         now, before = self._course.begun(self._held.permitted).pseudonym_keys(), previous.pseudonym_keys
         if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
-            said = (
+            problem = (
                 "their pseudonyms are of another key"
                 if before
                 else "no record names the key of their pseudonyms"
             )
-            raise unwritable(KEYS_DIFFER, f"{said}, so one person could have two pseudonyms")
+            raise unwritable(KEYS_DIFFER, f"{problem}, so one person could have two pseudonyms")
 
     def _met(self, lake: Lake) -> str:
         """The part of a media type that names the restrictions, with the entries of their lists."""
         permitted = self._held.permitted
         allowed = allowed_names(lake.schema.names, permitted, any_case)
-        terms = sorted((each.code, str(sorted(each.parameters.items()))) for each in permitted.obligations)
+        terms = sorted((term.code, str(sorted(term.parameters.items()))) for term in permitted.obligations)
         hashing = hashlib.sha256(
             ascii([[name for name in lake.schema.names if name not in allowed], terms]).encode()
         )
         lists = (permitted.values or PermitValues()).lists
         for name in sorted(
-            str(each.parameters["list"]) for each in permitted.obligations if each.code in LISTS
+            str(term.parameters["list"]) for term in permitted.obligations if term.code in LISTS
         ):
             for part in (lists[name].key, lists[name].hashes) if name in lists else ():
                 hashing.update(hashlib.sha256(part).digest())
@@ -357,13 +357,13 @@ class LakeOutput:
         terms += [sorted(permitted.ended), self._held.is_strict]
         return f"; files={hashlib.sha256(ascii(terms).encode()).digest()[:_MET_BYTES].hex()}"
 
-    def _groups(self) -> list[Any]:
-        return [each for each in self._held.permitted.obligations if each.code == MIN_GROUP_ROWS]
+    def _group_terms(self) -> list[Any]:
+        return [term for term in self._held.permitted.obligations if term.code == MIN_GROUP_ROWS]
 
     @shows_no_value
     def _require_groups_stay(self, lake: Lake, value: Any, keys: list[str]) -> None:
         """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
-        seen, permitted = seen_in(value), replace(self._held.permitted, obligations=self._groups())
+        seen, permitted = seen_in(value), replace(self._held.permitted, obligations=self._group_terms())
         groups = groups_for(seen.names if seen is not None else (), permitted)
         names = list(dict.fromkeys([*keys, *(name for obliged in groups for name in obliged.columns)]))
         old = lake.table(names)
@@ -375,7 +375,7 @@ class LakeOutput:
             require_within(result, permitted)
 
 
-def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
+def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
     """Check that the permit leaves alone the columns by which a writer finds old rows."""
     merging = f"Overwrite the table each time, or merge on a column that stays as it is. {mode.rebuild}"
     for names, role, cure in (
@@ -389,13 +389,13 @@ def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
         allowed, replaced = allowed_names(names, permitted, any_case), replaced_names(names, permitted)
         for name in (name for name in names if name in replaced or name not in allowed):
             what = "replaces" if name in allowed else "withholds"
-            said = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
-            raise unwritable(NOT_ENFORCEABLE, said)
+            why = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
+            raise unwritable(NOT_ENFORCEABLE, why)
     for obligation in withheld_groups(permitted) if mode.merge_on else ():
         if obligation.code == MIN_GROUP_ROWS:
             what = "replaces the" if keeps(permitted, obligation.column) else "withholds their"
-            said = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"
-            raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
+            why = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"
+            raise unwritable(NOT_ENFORCEABLE, f"{why}. Append or overwrite instead")
 
 
 def _met_in(previous: ReadAnswer) -> str:
@@ -404,8 +404,8 @@ def _met_in(previous: ReadAnswer) -> str:
 
 def _fact(error: UnwritableError) -> str:
     """The first sentence of an error about a store. The others give advice for other stores."""
-    said = str(error).partition(". ")[0]
-    return said.removeprefix("its store keeps older rows, and ").replace("its store still", "it still")
+    sentence = str(error).partition(". ")[0]
+    return sentence.removeprefix("its store keeps older rows, and ").replace("its store still", "it still")
 
 
 @contextlib.contextmanager
@@ -416,5 +416,5 @@ def readable() -> Generator[None]:
     except (UnwritableError, StepError):
         raise
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
-        said = f"its Delta or Iceberg table cannot be read ({type(exc).__name__}). Check its log and its data files"
-        raise unwritable("file_unusable", said) from None
+        problem = f"its Delta or Iceberg table cannot be read ({type(exc).__name__}). Check its log and its data files"
+        raise unwritable("file_unusable", problem) from None

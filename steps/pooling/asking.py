@@ -166,10 +166,10 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     if requester is not None:
         raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
     table = table_for(asset, store)
-    wish = PoolRequest(
+    request = PoolRequest(
         sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table
     )
-    outcome = pooled(client_of(node).within(coalition), wish, _log_state)
+    outcome = pooled(client_of(node).within(coalition), request, _log_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
     frame: pd.DataFrame = _frame(outcome.result.table)
@@ -232,45 +232,45 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, Offere
     return compiled, table
 
 
-def pooled(client: NodeClient, wish: PoolRequest, told: OnSiteAnswer) -> Outcome:
-    """Ask, collect and pool. `told` hears of each site when its state changes. Raises as `pool`."""
-    asking.require_wait(wish.wait_max_s)
+def pooled(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
+    """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
+    asking.require_wait(request.wait_max_s)
     for _ in range(RIVALS_MAX):
         try:
-            return _tried(client, wish, told)
+            return _pool_once(client, request, on_answer)
         except StepRefused as exc:
             if set(exc.codes).isdisjoint(_OF_RIVAL):
                 raise
-    return _tried(client, wish, told)
+    return _pool_once(client, request, on_answer)
 
 
-def _tried(client: NodeClient, wish: PoolRequest, told: OnSiteAnswer) -> Outcome:
+def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
     try:
-        if wish.table is not None and not governed_at(client).name([wish.table[0].name]):
+        if request.table is not None and not governed_at(client).name([request.table[0].name]):
             raise ConfigError(
-                f"no policy is enforced for {wish.table[0].name}, so later assets would not belong to the sites. Add it"
-                " to the [[assets]] of your policy, or end its audit mode"
+                f"no policy is enforced for {request.table[0].name}, so later assets would not belong to the sites."
+                " Add it to the [[assets]] of your policy, or end its audit mode"
             )
-        compiled, table = compiled_for(client, wish.sql)
-        sites = sorted(set(wish.sites)) or [offer.site for offer in table.offers]
-        form = QuestionForm(table.terms.name, wish.sql.strip(), sites, wish.purpose, wish.credential)
+        compiled, table = compiled_for(client, request.sql)
+        sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
+        form = QuestionForm(table.terms.name, request.sql.strip(), sites, request.purpose, request.credential)
         question = pool_client.ask(client.within(table.coalition), form)
         with ThreadPoolExecutor(len(sites) + 1) as threads:
             # The packages are measured while the sites work.
             packages = threads.submit(own_distributions)
-            states = _collected(client, question, sites, wish.wait_max_s, told, threads)
+            states = _await_sites(client, question, sites, request.wait_max_s, on_answer, threads)
             answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
-            if not (answered and wish.partial):
+            if not (answered and request.partial):
                 _require_all(question, states)
             packages.result()
-            course = _begun(PatientClient(client, 0.0), wish, compiled, question, answered)
+            course = _begin_step(PatientClient(client, 0.0), request, compiled, question, answered)
             forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
             fetched = dict(
                 zip(answered, threads.map(pool_client.collect, repeat(client), forms), strict=True)
             )
         _require_all(question, fetched)
-        files = {site: _verified(course, answer) for site, answer in fetched.items()}
-        outcome = _recorded(course, wish, compiled, question, states, files)
+        files = {site: _verified_file(course, answer) for site, answer in fetched.items()}
+        outcome = _pool_and_record(course, request, compiled, question, states, files)
     except NodeError as exc:
         raise unanswered(StepRefused, "the question has no result", exc) from exc
     unasked = ", ".join(member for member in table.partners if member not in sites)
@@ -278,12 +278,12 @@ def _tried(client: NodeClient, wish: PoolRequest, told: OnSiteAnswer) -> Outcome
     return replace(outcome, result=replace(outcome.result, notes=(basis, *outcome.result.notes)))
 
 
-def _collected(
+def _await_sites(
     client: NodeClient,
     question: QuestionEntry,
     sites: Sequence[str],
     wait_max_s: float,
-    told: OnSiteAnswer,
+    on_answer: OnSiteAnswer,
     threads: ThreadPoolExecutor,
 ) -> dict[str, SiteAnswer]:
     began, states = time.monotonic(), dict[str, SiteAnswer]()
@@ -291,7 +291,7 @@ def _collected(
     def collect(site: str) -> None:
         answer = pool_client.collect(client, CollectForm(question.question, site))
         if answer != states.get(site):
-            told(site, answer)
+            on_answer(site, answer)
         states[site] = answer
 
     patience = {"working": WORK_S_MAX, "waits": wait_max_s, "offline": wait_max_s}
@@ -315,28 +315,30 @@ def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> N
         raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
 
 
-def _begun(
+def _begin_step(
     client: PatientClient,
-    wish: PoolRequest,
+    request: PoolRequest,
     compiled: CompiledQuestion,
     question: QuestionEntry,
     answered: Mapping[str, SiteAnswer],
 ) -> Course:
     """Have the step decided that reads the answers, and begin it."""
     outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
-    if wish.table is not None:
+    if request.table is not None:
         empty = Answer(compiled.plan, compiled.terms.least_group, ())
         names, used = (
-            result_table(compiled, dict.fromkeys(answered, empty), by_site=wish.by_site).table.column_names,
+            result_table(
+                compiled, dict.fromkeys(answered, empty), by_site=request.by_site
+            ).table.column_names,
             compiled.plan.columns,
         )
         # A column under another name may be computed from any column of the question.
         notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in used]
-        slot, store = wish.table
+        slot, store = request.table
         outputs.append(OutputForm(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
     form = StepForm(
         orchestrator=ORCHESTRATOR,
-        run=wish.run or str(uuid.uuid4()),
+        run=request.run or str(uuid.uuid4()),
         step="pool",
         job=question.table,
         code=question.question,
@@ -348,7 +350,7 @@ def _begun(
         wait_s=asking.FIRST_WAIT_S,
         together=True,
     )
-    wait_s = max(wish.wait_max_s, DECISION_S)
+    wait_s = max(request.wait_max_s, DECISION_S)
     answer = asking.decided(
         client, form, wait_s, lambda _, needs, __: client.warn(f"the pooling waits for {needs}")
     )
@@ -358,14 +360,14 @@ def _begun(
         client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
     )
     recording.require_whole(course, course.permitted(question.pooled_asset, ""))
-    if wish.table is not None:
-        with refusing(WriteRefused, f"{wish.table[0].name} is not written", answer):
-            course.require_place(wish.table[1], [wish.table[0]])
+    if request.table is not None:
+        with refusing(WriteRefused, f"{request.table[0].name} is not written", answer):
+            course.require_place(request.table[1], [request.table[0]])
     course.start(course.all_permitted(), has_read=True)
     return course
 
 
-def _verified(course: Course, answer: SiteAnswer) -> FiguresFile:
+def _verified_file(course: Course, answer: SiteAnswer) -> FiguresFile:
     """The file of an answer in clear, if it is the version that the permit names."""
     file = answer.file or FiguresFile(b"")
     read = course.client.read(ReadForm(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
@@ -393,9 +395,9 @@ def _unreadable(what: str, reason: str) -> ReadRefused:
     return ReadRefused(text, [TermForm("data_unreadable", message=text)])
 
 
-def _recorded(
+def _pool_and_record(
     course: Course,
-    wish: PoolRequest,
+    request: PoolRequest,
     compiled: CompiledQuestion,
     question: QuestionEntry,
     states: Mapping[str, SiteAnswer],
@@ -406,23 +408,25 @@ def _recorded(
     missing = tuple(site for site in states if site not in files)
     try:
         figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
-        result = result_table(compiled, answers, missing, by_site=wish.by_site)
+        result = result_table(compiled, answers, missing, by_site=request.by_site)
     except QuestionError as exc:
         raise ConfigError(str(exc)) from None
     version, stored = recording.record(
         course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
     )
-    form = PooledForm(version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, wish.with_proof)
+    form = PooledForm(
+        version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
+    )
     bundle = pool_client.keep_pooled(course.client, form).bundle
     outcome = Outcome(
         question, states, result, version, "", Proof(bundle, figures.salt, files, missing) if bundle else None
     )
-    if wish.table is None:
+    if request.table is None:
         return outcome
     from comity.steps.course.staged_output import StagedOutput
     from comity.steps.course.withheld_messages import left_out
 
-    slot, store = wish.table
+    slot, store = request.table
     output = StagedOutput(course, store, {slot: _frame(result.table)})
     with closing(output), refusing(WriteRefused, f"{slot.name} is not written", course.answer):
         versions = output.write()

@@ -45,7 +45,7 @@ class Checker:
             totals = [cells.sizes, cells.persons, cells.reduce(self.table.mixed_numbers[cells.rows])]
             sampled, rows = cells.sample(self.least)
             sample = np.array([sampled, self.table.numbers[rows]], "<i4").tobytes()
-            planes = self._named(packed(labels, cells.end))
+            planes = self._store_array(packed(labels, cells.end))
             plain = Layer(
                 (), "persons", planes, b"", np.array(totals, "<i8").tobytes(), sample, bytes(cells.end), {}
             )
@@ -55,7 +55,7 @@ class Checker:
             plain,
             families=families,
             unit=unit,
-            amounts=amounts and self._named(amounts),
+            amounts=amounts and self._store_array(amounts),
             totals=np.array([plain.sizes, counts, plain.checksums], "<i8").tobytes(),
             shown=exact.tobytes(),
         )
@@ -80,7 +80,7 @@ class Checker:
         # A figure that stays is missed least in a small group.
         preference = (np.minimum(counts, 4 * self.least) if as_ranges else -counts) - known * 2 * counts.max()
         while True:
-            blurred = _fewest(conflicts, lambda cell: int(preference[cell]))
+            blurred = _cells_to_blur(conflicts, lambda cell: int(preference[cell]))
             before = len(conflicts)
             for layer, comparisons, is_known in compared:
                 exact = _without(layer.exact, list(blurred))
@@ -104,7 +104,7 @@ class Checker:
         if layer.exact.any() or layer.ranges:
             self._entry.layers.append(layer)
 
-    def _named(self, array: bytes) -> bytes:
+    def _store_array(self, array: bytes) -> bytes:
         name = hashlib.sha256(array).digest()
         self._entry.arrays[name] = array
         return name
@@ -164,7 +164,7 @@ def _offsets(conflict: Conflict, *, mirrored: bool) -> tuple[int | None, int | N
     return conflict.low, conflict.high
 
 
-def _fewest(conflicts: list[Conflict], preference: Callable[[int], int]) -> dict[int, Conflict]:
+def _cells_to_blur(conflicts: list[Conflict], preference: Callable[[int], int]) -> dict[int, Conflict]:
     """Cells that end all conflicts, each with a conflict that it ends alone.
 
     A range follows from the other cells of its conflict. It would reveal one of them that is blurred, too.

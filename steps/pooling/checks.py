@@ -86,7 +86,7 @@ def draft_answer(
     if len(listed) > GROUPS_MAX:
         raise QuestionError(f"the answer has more than {GROUPS_MAX:,} groups: {_FEWER_GROUPS}")
     checker = _checker(table, memory, least, let_go=let_go)
-    figures = _Figures(table, plan, _only(groups, is_listed), least, checker)
+    figures = _Figures(table, plan, _listed_only(groups, is_listed), least, checker)
     for figure in sorted(set(plan.figures), key=lambda figure: (_ORDER.index(figure.kind), figure.column)):
         figures.add(figure)
     rows = tuple(
@@ -100,7 +100,7 @@ def draft_answer(
         (_group_text(label), "all figures", f"withheld: the group has fewer than {least} persons")
         for label in _labels(groups, texts, small[: WITHHELD_MAX + 1])
     )
-    withheld = list(islice(chain(_inexact(answer), small_groups), WITHHELD_MAX + 1))
+    withheld = list(islice(chain(_inexact_lines(answer), small_groups), WITHHELD_MAX + 1))
     if len(withheld) > WITHHELD_MAX:
         withheld[WITHHELD_MAX - 1 :] = [("further groups", "further figures", "the list ends here")]
     return Draft(answer, withheld, checker.entry() if checker else b"")
@@ -114,7 +114,7 @@ def _checker(table: SiteTable, memory: Memory | None, least: int, *, let_go: boo
     return None if memory.is_full else Checker(table, table.numbering, memory, least, let_go=let_go)
 
 
-def _only(groups: Cells, is_listed: Array) -> Cells:
+def _listed_only(groups: Cells, is_listed: Array) -> Cells:
     """The listed groups, numbered without gaps."""
     if is_listed[1:].all():
         return groups
@@ -263,7 +263,7 @@ def _group_text(label: tuple[str | None, ...]) -> str:
     return ", ".join("missing" if text is None else text for text in label) or "all rows"
 
 
-def _inexact(answer: Answer) -> Iterator[tuple[str, str, str]]:
+def _inexact_lines(answer: Answer) -> Iterator[tuple[str, str, str]]:
     for row in answer.rows:
         for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
             if isinstance(cell, Count | Withheld) and cell.cause:

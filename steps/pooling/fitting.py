@@ -57,15 +57,15 @@ def fit(
         if source is None:
             yours = _likely_name(name, table.column_names)
             misfits[name] = (
-                f"The table has no single column {_wanted(name, columns)!r}:"
+                f"The table has no single column {_mapped_name(name, columns)!r}:"
                 f" name yours with {_flag('column', f'{name}={yours}')}{leave_out}."
-                f" It has {_some(table.column_names, _SHOWN_NAMES)}."
+                f" It has {_excerpt(table.column_names, _SHOWN_NAMES)}."
             )
             continue
         cells = decoded(without_views(table.select([source])).column(0))
         try:
             cells = _mapped(cells, mappings.get(name.casefold(), {}))
-            fitted = fitted.append_column(name, _listed(cells, column) if column else _person_ids(cells))
+            fitted = fitted.append_column(name, _fit_column(cells, column) if column else _person_ids(cells))
             sources[name] = source
         except _MisfitError as exc:
             misfits[name] = f"The column {source!r} {exc}{leave_out}."
@@ -79,7 +79,7 @@ def fit(
 
 def site_name(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
     """The one column of a table that stands for a column of the terms."""
-    wanted = _wanted(name, columns)
+    wanted = _mapped_name(name, columns)
     names: list[str] = table.column_names
     matches = [own for own in names if own == wanted]
     matches = matches or [own for own in names if own.strip().casefold() == wanted.casefold()]
@@ -107,7 +107,7 @@ def _likely_name(name: str, own_names: list[str]) -> str:
     return next(iter(get_close_matches(name, alike, 1)), "YOURS")
 
 
-def _wanted(name: str, columns: Mapping[str, str]) -> str:
+def _mapped_name(name: str, columns: Mapping[str, str]) -> str:
     return next((own for theirs, own in columns.items() if theirs.casefold() == name.casefold()), name)
 
 
@@ -137,7 +137,7 @@ def _person_ids(cells: Any) -> Any:
     return ids
 
 
-def _listed(cells: Any, column: Column) -> Any:
+def _fit_column(cells: Any, column: Column) -> Any:
     """The typed values, if the terms list them all."""
     typed = _typed(cells, column)
     if not column.values:
@@ -153,12 +153,12 @@ def _listed(cells: Any, column: Column) -> Any:
         alike = [theirs for theirs in column.values if theirs.casefold().startswith(value.casefold())]
         flags.append(_flag("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}"))
     raise _MisfitError(
-        f"has {_some(others)}, but the terms list {_some(list(column.values))}:"
+        f"has {_excerpt(others)}, but the terms list {_excerpt(list(column.values))}:"
         f" have the inviter add yours to the terms, or map them with {' '.join(flags)}"
     )
 
 
-def _some(values: list[str], shown: int = _SHOWN_VALUES) -> str:
+def _excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
     more = f" and {len(values) - shown} more" if values[shown:] else ""
     return ", ".join(repr(value[:60]) for value in values[:shown]) + more
 
@@ -189,7 +189,7 @@ def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
         flag = _flag("value", f"{column.name}:{others[0]}=")
         mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
         raise _MisfitError(
-            f"has {_some(others)}, but the terms want {wanted}: correct the table, map a value with {mapping},"
+            f"has {_excerpt(others)}, but the terms want {wanted}: correct the table, map a value with {mapping},"
             f" or make a value missing with {flag}"
         )
 

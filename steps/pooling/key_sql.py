@@ -105,12 +105,12 @@ class _Key:
             case Node(kind) if kind in _CONDITIONS:
                 return Group(f"({self.condition(node)})", "boolean")
             case Node("case", parts):
-                values, result = self._alike([*parts[1::2], parts[-1]])
+                values, result = self._case_values([*parts[1::2], parts[-1]])
                 pairs = zip(parts[:-1:2], values, strict=False)
                 branches = " ".join(f"WHEN {self.condition(test)} THEN {value}" for test, value in pairs)
                 return Group(f"CASE {branches} ELSE {values[-1]} END", result)
             case Node("call", (_, _), "coalesce"):
-                values, result = self._alike(node.parts)
+                values, result = self._case_values(node.parts)
                 return Group(f"coalesce({', '.join(values)})", result)
             case Node("cast", (operand,), target):
                 return self._cast(self.value(operand), target)
@@ -180,9 +180,9 @@ class _Key:
             raise self._refusal()
         return _number(node.text)
 
-    def _alike(self, nodes: Sequence[Node]) -> tuple[list[str], ColumnType]:
+    def _case_values(self, nodes: Sequence[Node]) -> tuple[list[str], ColumnType]:
         """The values of a CASE, in one type."""
-        values = {node: self._outcome(node) for node in nodes if node != NULL}
+        values = {node: self._case_value(node) for node in nodes if node != NULL}
         types: set[ColumnType] = {
             "float" if value.type == "decimal" else value.type for value in values.values()
         }
@@ -196,7 +196,7 @@ class _Key:
         form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
         return [form.format(values[node].sql) if node in values else "NULL" for node in nodes], result
 
-    def _outcome(self, node: Node) -> Group:
+    def _case_value(self, node: Node) -> Group:
         if node.texts("column"):
             return self.value(node)
         types: dict[str, ColumnType] = {"string": "text", "boolean": "boolean", "cast": "date"}
@@ -250,7 +250,7 @@ class _Key:
 
     def _require_listed(self, texts: Sequence[str]) -> None:
         column = self._column
-        listed = _listed(column)
+        listed = _listed_values(column)
         for text in (text for text in texts if listed and text not in listed):
             raise QuestionError(f"{column.name} has no value {text!r:.80}; {suggestion(text, column.values)}")
 
@@ -283,7 +283,7 @@ class _Key:
 
 
 @lru_cache(maxsize=64)
-def _listed(column: Column) -> frozenset[str]:
+def _listed_values(column: Column) -> frozenset[str]:
     return frozenset(map(_number, column.values) if column.type in _NUMERIC else column.values)
 
 

@@ -73,7 +73,7 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
         if reason := _unfit_values(pairs, column_type):
             proposed.left_out[name] = reason
         else:
-            _add(proposed, name, pairs, column_type)
+            _propose_column(proposed, name, pairs, column_type)
     return proposed
 
 
@@ -169,7 +169,7 @@ def _unfit_values(pairs: Any, column_type: str) -> str:
     return ""
 
 
-def _add(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
+def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
     shared = pairs.group_by("value").aggregate([("person", "count_distinct")])
     places = f", places = {pairs['value'].type.scale}" if column_type == "decimal" else ""
     is_measure = column_type in ("integer", "decimal", "float") and len(shared) > _TWO_VALUES

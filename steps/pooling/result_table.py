@@ -107,13 +107,13 @@ def result_table(
             if by_site
         ),
     ]
-    computed = _computed(compiled, list(_inputs(compiled, sources)))
+    computed = _run_query(compiled, list(_inputs(compiled, sources)))
     rows, ranges = computed.to_pylist(), Ranges(compiled)
     names, headings = _names(compiled, by_site=by_site)
     texts: list[tuple[str, ...]] = []
     for row in rows:
         source = sources[int(row["source"])]
-        cells = [_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
+        cells = [_cell_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
     notes = (*notes_on(pooled), *_notes(compiled, pooled, rows, texts))
@@ -125,7 +125,7 @@ def result_table(
 def require_runs(compiled: CompiledQuestion) -> None:
     """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
     unset = [part for _ in compiled.statistics for part in (None, None, True, True, "")]
-    _computed(compiled, [[0, 0, ALL_SITES, 0, True, *[None] * len(compiled.plan.groups), *unset]])
+    _run_query(compiled, [[0, 0, ALL_SITES, 0, True, *[None] * len(compiled.plan.groups), *unset]])
 
 
 def _measure(compiled: CompiledQuestion, statistic: Statistic) -> Column:
@@ -179,7 +179,7 @@ def _input_types(compiled: CompiledQuestion) -> dict[str, str]:
     return types
 
 
-def _computed(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -> Any:
+def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -> Any:
     ranges, items = Ranges(compiled), ["source", "place", "site", "sites", "exact", "is_sure"]
     for place, (_, node) in enumerate(compiled.outputs):
         value = value_sql(node)
@@ -227,7 +227,7 @@ def _cells_of(
     return [(statistic, cells[statistic.figure]) for statistic in statistics]
 
 
-def _text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
+def _cell_text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
     node = ranges.compiled.outputs[place][1]
     cells = [cell for _, cell in _cells_of(ranges.compiled, node, source.rows[int(row["place"])].cells)]
     basis = basis_text(cells[0], len(source.sites) + len(source.missing)) if cells else ""

@@ -143,12 +143,12 @@ class SiteRunner(Runner):
     def _table_without_question(self, data: OfferedData) -> SiteTable:
         form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
         try:
-            course = self._begun(data, replace(form, purpose=data.purpose))
+            course = self._begin_step(data, replace(form, purpose=data.purpose))
         except NodeError as exc:
             if exc.code != "purpose_unknown":
                 raise
             # Only the site's own coalition decides on this step, and it may not know the partners' purpose.
-            course = self._begun(data, form)
+            course = self._begin_step(data, form)
         return self._table(course, data)
 
     def _recall(self, job: Recall) -> Done:
@@ -173,7 +173,7 @@ class SiteRunner(Runner):
         )
         run = f"{hashlib.sha256(job.asset.encode()).hexdigest()[:16]}-{job.generation}"
         form = StepForm(ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose)
-        course = self._begun(data, replace(form, revision=job.offer, configuration=job.offer))
+        course = self._begin_step(data, replace(form, revision=job.offer, configuration=job.offer))
         table, memory = self._table(course, data), self._memory(data)
         for name in table.misfits.keys() & {data.terms.person, *plan.columns}:
             raise ConfigError(table.misfits[str(name)])
@@ -195,7 +195,7 @@ class SiteRunner(Runner):
         memory = self._memory(job.data)
         return job.lacks_memory if memory is None else memory.commit(job.digest)
 
-    def _begun(self, data: OfferedData, form: StepForm) -> Course:
+    def _begin_step(self, data: OfferedData, form: StepForm) -> Course:
         """Add the extract to a step, have it decided, and begin its work."""
         outputs, columns = list(form.outputs), self._columns(data)
         if data.is_governed:
@@ -234,8 +234,8 @@ class SiteRunner(Runner):
     def _columns(self, data: OfferedData) -> list[str]:
         if data.table is not None:
             return data.table.columns
-        if (made := actuation_beside(Path(data.form.file))) is not None:
-            raise ConfigError(f"{data.form.file} is a version of {made.asset} by now: offer it again")
+        if (version := actuation_beside(Path(data.form.file))) is not None:
+            raise ConfigError(f"{data.form.file} is a version of {version.asset} by now: offer it again")
         known = (loaded.columns for loaded in self._loaded.values() if loaded.stamp == data.stamp)
         return next(known, None) or list(self._read_file(data).column_names)
 

@@ -208,8 +208,8 @@ def _refusal(what: str) -> QuestionError:
 def _require_allowed(node: Any) -> None:
     if _kind(node) not in _ARGUMENTS:
         raise _refusal(_kind(node))
-    given = {name for name, value in node.args.items() if value}
-    for name in sorted(given.difference(_ARGUMENTS[_kind(node)].split())):
+    arguments = {name for name, value in node.args.items() if value}
+    for name in sorted(arguments.difference(_ARGUMENTS[_kind(node)].split())):
         raise _refusal(name)
 
 

@@ -157,9 +157,9 @@ def _require_known_to_arrow(value: Any) -> None:
     if polars is None or not isinstance(value, polars.DataFrame):
         return
     for name, kind in value.schema.items():
-        if found := _POLARS_ONLY.search(str(kind)):
+        if match := _POLARS_ONLY.search(str(kind)):
             message = (
-                f"the column {name!r} is of type {found[0]}, which only polars has: cast it to another type"
+                f"the column {name!r} is of type {match[0]}, which only polars has: cast it to another type"
             )
             raise unwritable("column_not_writable", message, column=name)
 

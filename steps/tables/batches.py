@@ -67,18 +67,18 @@ def source_of(value: object) -> Source | None:
     Raises:
         UnwritableError: values of a relation of DuckDB would change in Arrow.
     """
-    given: Any = value
+    untyped: Any = value
     if isinstance(value, Batches):
-        return Source(lambda _: given.tables, again=False)
+        return Source(lambda _: untyped.tables, again=False)
     if is_query(value):
         # Older versions of polars only collect a query as a whole.
-        return _source(_of_query, given) if hasattr(given, "collect_batches") else None
+        return _source(_of_query, untyped) if hasattr(untyped, "collect_batches") else None
     if is_relation(value):
         require_whole_in_arrow(value)
-        return _source(_of_relation, given)
+        return _source(_of_relation, untyped)
     if is_reader(value):
-        return replace(_source(_of_reader, given), again=False)
-    return _source(_of_table, given) if isinstance(value, pa.Table) else None
+        return replace(_source(_of_reader, untyped), again=False)
+    return _source(_of_table, untyped) if isinstance(value, pa.Table) else None
 
 
 @shows_no_value

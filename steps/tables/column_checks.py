@@ -25,7 +25,7 @@ Window: TypeAlias = tuple[datetime, datetime]
 _WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)")
 _PARAMETERS: Final = re.compile(r"\s*[\[(<].*", re.DOTALL)
 
-_FOUND: Final = {
+_ARROW_MEANINGS: Final = {
     word: meaning
     for meaning, words in {
         "whole": "int8 int16 int32 int64 uint8 uint16 uint32 uint64",
@@ -82,7 +82,7 @@ def same_type(actual: str, wanted: str) -> bool:
     `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
     a type whose name is not known.
     """
-    meant, meaning = _MEANINGS.get(_word(wanted)), _FOUND.get(_word(actual))
+    meant, meaning = _MEANINGS.get(_base_name(wanted)), _ARROW_MEANINGS.get(_base_name(actual))
     return meant is None or meaning is None or meaning in meant
 
 
@@ -97,7 +97,7 @@ def with_empty_texts(table: Table, declared: Mapping[str, str]) -> Table:
     return table
 
 
-def _word(name: str) -> str:
+def _base_name(name: str) -> str:
     """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
     return _PARAMETERS.sub("", name).strip().lower()
 
@@ -142,12 +142,12 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
         UnwritableError: the table lacks a column, or a row belongs to none of the partitions.
     """
     table = value if isinstance(value, pd.DataFrame) else arrow_table(value)
-    columns = sorted({column for each in belongs.values() for column in each})
+    columns = sorted({column for conditions in belongs.values() for column in conditions})
     is_frame = isinstance(table, pd.DataFrame)
     if set(columns).issubset(table.columns if is_frame else table.column_names):
         named = arrow_table(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
     else:
-        named = _computed(arrow_table(value), columns)
+        named = _sql_values(arrow_table(value), columns)
     if named is None:
         raise unwritable(
             "partitions_not_mapped",
@@ -173,19 +173,19 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
     return tables
 
 
-def _computed(table: Table, expressions: Sequence[str]) -> Table | None:
+def _sql_values(table: Table, expressions: Sequence[str]) -> Table | None:
     """The values of SQL expressions, which Dagster's IO managers for databases take; None if DuckDB has no answer."""
     if importlib.util.find_spec("duckdb") is None:
         return None
     duckdb: Any = importlib.import_module("duckdb")
     with duckdb.connect() as connection:
         connection.register("returned", table)
-        chosen = ", ".join(f"{each} AS c{position}" for position, each in enumerate(expressions))
+        chosen = ", ".join(f"{sql} AS c{position}" for position, sql in enumerate(expressions))
         try:
-            found = connection.sql(f"SELECT {chosen} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
+            values = connection.sql(f"SELECT {chosen} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
         except duckdb.Error:
             return None
-    return found.rename_columns(list(expressions))
+    return values.rename_columns(list(expressions))
 
 
 def _inside(values: Any, wanted: str | Window, *, typed: bool) -> Any:

@@ -139,7 +139,7 @@ def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> 
         threads = len(data) > BLOCK_BYTES
         reading = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
         return arrow_csv.read_csv(
-            _rows(data), read_options=reading, parse_options=_PARSING, convert_options=converting
+            _below_header(data), read_options=reading, parse_options=_PARSING, convert_options=converting
         )
 
     try:
@@ -203,7 +203,7 @@ def csv_bytes(frame: Any) -> bytes:
     return sink.getvalue()
 
 
-def _rows(data: bytes) -> Any:
+def _below_header(data: bytes) -> Any:
     """The bytes below the header, with a line end after the last line.
 
     Arrow may lose rows if it has to skip a header with a zero byte. So the header is left out here.
@@ -294,14 +294,14 @@ def data_frame(data: bytes) -> Any:
     """
     names = column_names(data)
     frame = _guessed_frame(data, names)
-    quoted, bare = _counted(data, len(names))
+    quoted, bare = _quote_counts(data, len(names))
     columns = _quoted_texts(data, quoted, bare)
     plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
     exact = np.flatnonzero(bare[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
-    for position, texts in _texts(data, len(names), [each for each in exact if each not in columns]).items():
-        columns[position] = _exact(texts, surely=bool(bare[0].any()))
-    found = {str(position): column for position, column in columns.items() if column is not None}
-    for position, column in pandas_frame(pa.table(found)).items():
+    for position, texts in _texts(data, len(names), [at for at in exact if at not in columns]).items():
+        columns[position] = _exact_values(texts, surely=bool(bare[0].any()))
+    typed = {str(position): column for position, column in columns.items() if column is not None}
+    for position, column in pandas_frame(pa.table(typed)).items():
         frame.isetitem(int(position), column)
     return frame
 
@@ -309,7 +309,7 @@ def data_frame(data: bytes) -> Any:
 def written_cells(data: bytes, names: Sequence[str]) -> Any:
     """All cells of a file that the work has written. An empty one is missing. `table_csv` keeps the quotes of texts."""
     table = cells(data, names, names, empty_is_none=True)
-    quoted = [names[position] for position in _quoted_texts(data, *_counted(data, len(names)))]
+    quoted = [names[position] for position in _quoted_texts(data, *_quote_counts(data, len(names)))]
     return table.replace_schema_metadata({_AS_WRITTEN: json.dumps(quoted)})
 
 
@@ -343,14 +343,14 @@ def as_moments(column: Any) -> Any:
         return column
     if not pc.all(pc.match_substring_regex(column, _MOMENT)).as_py():
         return column
-    found = _moments(column)
-    return column if found is None else found
+    moments = _moments(column)
+    return column if moments is None else moments
 
 
-def _counted(data: bytes, width: int) -> tuple[Any, Any]:
-    """As `_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
+def _quote_counts(data: bytes, width: int) -> tuple[Any, Any]:
+    """As `_count_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
     if _QUOTE in data:
-        quoted, bare = _quotes(data, width)
+        quoted, bare = _count_quotes(data, width)
         if int((quoted + bare)[0].sum()) >= width - data.startswith(b","):
             return quoted, bare
     return np.zeros((2, width), dtype=np.int64), np.zeros((2, width), dtype=np.int64)
@@ -362,14 +362,14 @@ def _quoted_texts(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
     columns = _texts(data, width, positions, MISSING)
     if not bare.any():
         return {place: column for place, column in columns.items() if would_merge(column)}
-    return {place: each for place, each in columns.items() if len(each) - each.null_count == quoted[1][place]}
+    return {place: text for place, text in columns.items() if len(text) - text.null_count == quoted[1][place]}
 
 
 def _file(header: Sequence[str], cells: Sequence[Any]) -> bytes:
     """A CSV file from its names and the cells of each column, which have their quotes."""
     missing = "" if len(header) > 1 else _NOTHING
-    filled = (each.cast(pa.large_string()).fill_null("") for each in cells)
-    columns = [pc.if_else(pc.equal(each, ""), missing, each) for each in filled]
+    filled = (column.cast(pa.large_string()).fill_null("") for column in cells)
+    columns = [pc.if_else(pc.equal(column, ""), missing, column) for column in filled]
     lines = _joined(_joined(*columns, between=","), "", between="\n")
     _, ends, data = lines.buffers()
     size = int(np.frombuffer(ends, dtype="<i8")[len(lines)])
@@ -407,11 +407,11 @@ def _quoted_cells(texts: Any) -> Any:
 def _joined(*parts: Any, between: str) -> Any:
     """Join texts row by row."""
     large = pa.large_string()
-    some = [pa.scalar(each, large) if isinstance(each, str) else each.cast(large) for each in parts]
+    some = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
     return pc.binary_join_element_wise(*some, pa.scalar(between, large))
 
 
-def _quotes(data: bytes, width: int) -> tuple[Any, Any]:
+def _count_quotes(data: bytes, width: int) -> tuple[Any, Any]:
     """Count the cells in quotes, and the other cells that are not empty: for each column, in the header and below."""
     raw = np.frombuffer(data, dtype=np.uint8)
     counts = np.zeros((2, 2, width), dtype=np.int64)
@@ -445,19 +445,19 @@ def _texts(data: bytes, width: int, positions: Sequence[int], missing: Sequence[
     return dict(zip(positions, table.columns, strict=True))
 
 
-def _exact(texts: Any, *, surely: bool) -> Any:
+def _exact_values(texts: Any, *, surely: bool) -> Any:
     """A column of decimals or times from its texts; None if they are neither.
 
     Args:
         surely: numbers are decimals. Otherwise they are decimals only if floats would round them.
     """
     with contextlib.suppress(InvalidOperation):
-        numbers = [None if each is None else Decimal(each) for each in texts.to_pylist()]
-        known = [each for each in numbers if each is not None]
-        rounded = any(each != Decimal(repr(float(each))) or abs(each) >= _WHOLE_END for each in known)
+        numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]
+        known = [value for value in numbers if value is not None]
+        rounded = any(value != Decimal(repr(float(value))) or abs(value) >= _WHOLE_END for value in known)
         return pa.chunked_array([pa.array(numbers)]) if surely or rounded else None
-    if (found := _moments(texts)) is not None:
-        return found
+    if (moments := _moments(texts)) is not None:
+        return moments
     with contextlib.suppress(ValueError):
         return pa.chunked_array([pa.Array.from_pandas(pd.to_timedelta(texts.to_pandas()))])
     return None

@@ -4,7 +4,7 @@ Spreadsheets, Windows and people save CSV in many ways, and readers guess differ
 or it is refused:
 
 - One separator divides the rows alike. Each row has a cell for each name.
-- Each column has a name of its own, and the first row is the only one that can have the names (`_doubt`).
+- Each column has a name of its own, and the first row is the only one that can have the names (`_header_problem`).
 - The numbers of a column are the same under each decimal sign.
 
 If a file has several readings, the message names the setting that decides. A file in the one form stays as it was
@@ -43,7 +43,7 @@ _MARKS: Final = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 """Byte-order marks. UTF-32 goes first, because its mark begins with the mark of UTF-16."""
-_OTHERS: Final = {
+_OTHER_FORMATS: Final = {
     b"par1": 'a Parquet file: set `format = "parquet"`',
     b"pk\3\4": "an Excel workbook or another ZIP archive: save the table as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook: save the table as CSV",
@@ -86,7 +86,7 @@ NOTHING: Final = (
 )
 """A cell without a value, such as `-`, `k.A.` or `NaN`."""
 _NOTHING: Final = re.compile(NOTHING)
-_NUMBER_OR: Final = re.compile("|".join(NUMBERS.values()))
+_ANY_NUMBER: Final = re.compile("|".join(NUMBERS.values()))
 _VALUE: Final = re.compile(r"[+-]?[.,]?\d[\d\s.,:/+\-TZeE%'\u2019]*")
 """A number, a date or a time."""
 _YEARS: Final = range(1900, 2101)
@@ -108,7 +108,7 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
     # Python's limit is shorter than the longest row. It holds for the whole process.
     csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
     table = _recognised(_File(data, _encoding_of(data, settings)), settings)
-    written = data if table.is_uniform() else _written(table)
+    written = data if table.is_uniform() else _uniform_bytes(table)
     changed: list[str] = []
     # Otherwise the decimal sign is a point, because numbers with a comma would need quotes.
     if table.file.separator != "," or settings.decimal:
@@ -161,7 +161,7 @@ class _File:
 
     def sample(self, above: int) -> Lines:
         """The first rows with a value."""
-        return list(islice((each for each in self.rows(above) if each[1]), SAMPLE_ROWS))
+        return list(islice((numbered for numbered in self.rows(above) if numbered[1]), SAMPLE_ROWS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +241,7 @@ class _Table:
 
 def _encoding_of(data: bytes, settings: CsvSettings) -> str:
     beginning = data.removeprefix(codecs.BOM_UTF8)[:_BEGINNING].lstrip().lower()
-    if other := next((kind for start, kind in _OTHERS.items() if beginning.startswith(start)), ""):
+    if other := next((kind for start, kind in _OTHER_FORMATS.items() if beginning.startswith(start)), ""):
         _refuse(f"it is {other}")
     marked = next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), "")
     if not marked and not settings.encoding and _UNMARKED.match(data):
@@ -270,7 +270,7 @@ def _is_text(data: bytes, encoding: str) -> bool:
 def _recognised(file: _File, settings: CsvSettings) -> _Table:
     marked = _ABOVE.match(file.text().read(_BEGINNING))
     above = settings.header - 1 if settings.header or not marked else marked[0].count("\n")
-    file = _separated(file, above, settings.separator or (marked and marked[1]) or "")
+    file = _with_separator(file, above, settings.separator or (marked and marked[1]) or "")
     if not _is_text(file.data, file.encoding):
         _refuse_letter(file)
     rows = file.sample(above)
@@ -286,7 +286,7 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
         )
         rows = file.sample(above)
     line, names = rows[first]
-    problem = _doubt(rows[first:], header=bool(settings.header), units=settings.units)
+    problem = _header_problem(rows[first:], header=bool(settings.header), units=settings.units)
     if titles := [(above, len(row)) for above, row in rows[:first] if not row[0].startswith("#")]:
         title, cells = titles[-1]
         if "to have values" in problem:
@@ -315,7 +315,7 @@ def _fitting(rows: Lines) -> tuple[int, list[bool]]:
     return width, [last <= columns <= len(row) for last, (_, row) in zip(filled, rows, strict=True)]
 
 
-def _separated(file: _File, above: int, separator: str) -> _File:
+def _with_separator(file: _File, above: int, separator: str) -> _File:
     """The file with the separator that divides most of the first rows alike."""
     parts: dict[str, float] = {}
     for candidate in separator or _SEPARATORS:
@@ -324,10 +324,10 @@ def _separated(file: _File, above: int, separator: str) -> _File:
             width, fitting = _fitting(rows) if rows else (0, [])
             if width > 1 and 2 * sum(fitting) > len(rows):
                 parts[candidate] = sum(fitting) / len(rows)
-    best = [each for each, part in parts.items() if part == max(parts.values())]
+    best = [sign for sign, part in parts.items() if part == max(parts.values())]
     if len(best) > 1:
         _refuse(
-            f"{' and '.join(_SEPARATORS[each] for each in best)} both separate its cells: set `separator` to the right"
+            f"{' and '.join(_SEPARATORS[sign] for sign in best)} both separate its cells: set `separator` to the right"
             " character"
         )
     file = replace(file, separator=separator or "".join(best) or ",")
@@ -347,7 +347,7 @@ def _separated(file: _File, above: int, separator: str) -> _File:
 
 def _refuse_letter(file: _File) -> NoReturn:
     """Say where the first byte is that is no letter, and how to mend it."""
-    line, row = next((each for each in file.rows(0) if _LOST in "".join(each[1])), (1, [_LOST]))
+    line, row = next((numbered for numbered in file.rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST]))
     column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
     text = file.text().read()
     if file.encoding != _UTF8:
@@ -361,7 +361,7 @@ def _refuse_letter(file: _File) -> NoReturn:
     )
 
 
-def _written(table: _Table) -> bytes:
+def _uniform_bytes(table: _Table) -> bytes:
     """The table in the one form."""
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
@@ -440,11 +440,11 @@ def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[
 
 def _are_numbers(column: Any, sign: str) -> bool:
     """Whether all cells with a value are numbers with this decimal sign."""
-    numbers, nothing = (pc.match_substring_regex(column, each) for each in (NUMBERS[sign], NOTHING))
+    numbers, nothing = (pc.match_substring_regex(column, pattern) for pattern in (NUMBERS[sign], NOTHING))
     return bool(pc.all(pc.or_(numbers, nothing), min_count=0).as_py())
 
 
-def _doubt(rows: Lines, *, header: bool, units: bool | None) -> str:
+def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> str:
     """Why the first row may not have the names, and the setting that decides. Empty if the row has the names.
 
     Names are unlike the cells below them: text above numbers. A row is no names if a cell goes on below, as `4711` does
@@ -460,7 +460,7 @@ def _doubt(rows: Lines, *, header: bool, units: bool | None) -> str:
         roles.append(_role(row, cells[place + 1 :]))
         if place and roles[place] == "values":
             break
-    fault = _fault_of(cells[0], cells[1:])
+    fault = _names_fault(cells[0], cells[1:])
     # No row below values has the names.
     other = max((place for place, role in enumerate(roles) if place and role == "names"), default=0)
     has_units = other == 1
@@ -473,7 +473,7 @@ def _doubt(rows: Lines, *, header: bool, units: bool | None) -> str:
         other = 1
     if other:
         is_named = not fault and roles[0] != "values"
-        wrong = _fault_of(cells[other], cells[other + 1 :]) or (
+        wrong = _names_fault(cells[other], cells[other + 1 :]) or (
             cells[0][0].strip() and not cells[other][0].strip()
         )
         cures = [] if wrong or header else [f"`header = {lines[other]}`"]
@@ -496,10 +496,10 @@ def _doubt(rows: Lines, *, header: bool, units: bool | None) -> str:
 
 def _may_be_number(cell: str) -> bool:
     """Whether a cell is a number with any decimal sign, or has no value."""
-    return bool(_NUMBER_OR.match(cell) or _NOTHING.match(cell))
+    return bool(_ANY_NUMBER.match(cell) or _NOTHING.match(cell))
 
 
-def _fault_of(names: Row, below: Sequence[Row]) -> str:
+def _names_fault(names: Row, below: Sequence[Row]) -> str:
     """The fault of the names, and its cure: each column with values needs a name. Only the first may be empty."""
     places: dict[str, int] = {}
     for place, name in enumerate(map(str.strip, names)):
@@ -518,8 +518,8 @@ def _role(row: Row, below: Sequence[Row]) -> Literal["names", "values", ""]:
     for place, cell in enumerate(map(str.strip, row)):
         if _NOTHING.match(cell):
             continue
-        others = [each[place].strip() for each in below if place < len(each)]
-        others = [each for each in others if not _NOTHING.match(each)]
+        others = [lower[place].strip() for lower in below if place < len(lower)]
+        others = [other for other in others if not _NOTHING.match(other)]
         if _VALUE.fullmatch(cell):
             values.append((place, cell, others))
         elif others and all(map(_VALUE.fullmatch, others)):
@@ -548,7 +548,7 @@ def _are_labels(values: Sequence[tuple[int, str, Row]], *, named: bool) -> bool:
         return False
     if len(series) < 2:  # noqa: PLR2004  # one number is no series
         return not series
-    if all(one < other for one, other in pairwise(series)) and (named or len(series) >= _SERIES):
+    if all(left < right for left, right in pairwise(series)) and (named or len(series) >= _SERIES):
         return True
     # The first column of an export can have the numbers of its rows, from 1.
     return series == list(range(len(series))) or (
@@ -563,15 +563,15 @@ def _is_year(cell: str) -> bool:
 def _is_alike(cell: str, others: Row) -> bool:
     """Whether a cell has the pattern of most cells below it, such as two words, or a letter and digits."""
     pattern = _pattern(cell)
-    return bool(pattern) and 2 * sum(_pattern(each) == pattern for each in others) >= max(1, len(others))
+    return bool(pattern) and 2 * sum(_pattern(other) == pattern for other in others) >= max(1, len(others))
 
 
 @lru_cache(1_024)
 def _pattern(cell: str) -> str:
     """The pattern of a cell: `9` for numbers, `A9.9` for `I21.4`, `Aa Aa` for two names. Empty for a single word."""
-    if _NUMBER_OR.match(cell):
+    if _ANY_NUMBER.match(cell):
         return "9"
-    text = "".join("A" if each.isupper() else "a" if each.isalpha() else each for each in cell)
+    text = "".join("A" if sign.isupper() else "a" if sign.isalpha() else sign for sign in cell)
     text = re.sub(r"\d+", "9", text)
     if "9" in text and "@" not in text:
         return text

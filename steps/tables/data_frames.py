@@ -56,10 +56,10 @@ def kind_of(value: object) -> str:
 
 def marked(table: T, kind: str) -> T:
     """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
-    given: Any = table
-    metadata = {key: value for key, value in schema_metadata(given.schema).items() if key != KIND}
+    untyped: Any = table
+    metadata = {key: value for key, value in schema_metadata(untyped.schema).items() if key != KIND}
     metadata |= {KIND: kind.encode()} if kind != PANDAS else {}
-    return cast("T", given.replace_schema_metadata(metadata))
+    return cast("T", untyped.replace_schema_metadata(metadata))
 
 
 def of_pandas(table: Table) -> Table:
@@ -85,9 +85,9 @@ class WantedTableType:
     @classmethod
     def of(cls, annotation: object, columns: Sequence[str] | None) -> WantedTableType:
         """The tables that a type asks for."""
-        named = list(_named(annotation))
-        kind = next((kind for each in named if (kind := kind_of_class(each)) is not None), None)
-        by_partition = any(isinstance(each, type) and issubclass(each, Mapping) for each in named)
+        named = list(_classes_in(annotation))
+        kind = next((kind for part in named if (kind := kind_of_class(part)) is not None), None)
+        by_partition = any(isinstance(part, type) and issubclass(part, Mapping) for part in named)
         return cls(kind, by_partition, columns)
 
     @property
@@ -101,7 +101,7 @@ class WantedTableType:
         Raises:
             UnwritableError: the table lacks a wanted column.
         """
-        some = table if self.columns is None else _chosen(table, self.columns)
+        some = table if self.columns is None else _select_columns(table, self.columns)
         return in_kind(some, self.kind or _kind_in(table))
 
     def joined(self, tables: Sequence[object]) -> object:
@@ -173,7 +173,7 @@ def in_one(tables: Sequence[Table]) -> Table:
 
 
 @shows_no_value
-def _chosen(table: Any, columns: Sequence[str]) -> Any:
+def _select_columns(table: Any, columns: Sequence[str]) -> Any:
     """Some columns of a table of Arrow or pandas, in the given order.
 
     Raises:
@@ -241,17 +241,17 @@ def _polars_frame(table: Table) -> Any:
     return frame
 
 
-def _named(annotation: object) -> Iterator[object]:
+def _classes_in(annotation: object) -> Iterator[object]:
     """The classes in an annotation, however deep."""
     yield typing.get_origin(annotation) or annotation
     for argument in typing.get_args(annotation):
-        yield from _named(argument)
+        yield from _classes_in(argument)
 
 
-def kind_of_class(given: object) -> str | None:
+def kind_of_class(value: object) -> str | None:
     """The kind of the tables of a class; None for any other class or value."""
-    for kind in _KINDS if isinstance(given, type) else ():
+    for kind in _KINDS if isinstance(value, type) else ():
         library, _, name = kind.partition(".")
-        if library in sys.modules and issubclass(cast("type", given), getattr(sys.modules[library], name)):
+        if library in sys.modules and issubclass(cast("type", value), getattr(sys.modules[library], name)):
             return kind
     return None

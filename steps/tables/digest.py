@@ -143,7 +143,7 @@ def _plain_type(kind: Any) -> Any:
     binary = types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
     if binary or types.is_fixed_size_binary(kind):
         return pa.binary()
-    fixed = any(kind == each for each, _, _ in _FIXED)
+    fixed = any(kind == known for known, _, _ in _FIXED)
     return kind if fixed or types.is_boolean(kind) else None
 
 
@@ -156,7 +156,7 @@ def _type_name(kind: Any) -> str:
         return "bytes"
     if pa.types.is_decimal(kind):
         return f"decimal({kind.precision},{kind.scale})"
-    return next(name for each, name, _ in _FIXED if each == kind)
+    return next(name for known, name, _ in _FIXED if known == kind)
 
 
 def _column_form(column: Any) -> Iterator[Any]:
@@ -182,7 +182,7 @@ def _present(chunk: Any) -> Any:
 
 def _numbers(chunk: Any) -> Any:
     """Values of a fixed size. A missing value is zero, and every NaN has the same bytes."""
-    (name,) = (name for each, _, name in _FIXED if each == chunk.type)
+    (name,) = (name for known, _, name in _FIXED if known == chunk.type)
     if pa.types.is_temporal(chunk.type):
         chunk = chunk.view(pa.int32() if pa.types.is_date(chunk.type) else pa.int64())
     values = (chunk.fill_null(0) if chunk.null_count else chunk).to_numpy().astype(name, copy=False)

@@ -71,25 +71,25 @@ def require_whole_in_arrow(relation: Any) -> None:
         UnwritableError: the values of a column would change.
     """
     for name, kind in zip(relation.columns, relation.types, strict=True):
-        if lost := _lost(kind):
+        if lost := _lossy_type(kind):
             words = f"the column {name!r} is of type {kind}, of which a part would be lost"
             message = f"{words}: cast it to {_INSTEAD[lost]}"
             raise unwritable("column_not_writable", message, column=str(name))
 
 
-def _lost(kind: Any) -> str:
+def _lossy_type(kind: Any) -> str:
     """The name of a type, or of a type nested in it, whose values would change; empty if there is none."""
     if str(kind) in _INSTEAD:
         return str(kind)
     if kind.id not in (*NESTED, "union"):
         return ""
-    inner = (_lost(each) for _, each in children_of(kind))
-    return next((each for each in inner if each), "")
+    inner = (_lossy_type(child) for _, child in children_of(kind))
+    return next((name for name in inner if name), "")
 
 
 def children_of(kind: Any) -> list[tuple[str, Any]]:
     """The names and types inside of a nested type of DuckDB. DuckDB also lists the size of an array there."""
-    return [(name, each) for name, each in kind.children if isinstance(each, type(kind))]
+    return [(name, child) for name, child in kind.children if isinstance(child, type(kind))]
 
 
 def leaves_of(kind: Any) -> Iterator[Any]:
@@ -109,15 +109,15 @@ def mark_of(leaf: Any) -> str:
 
 def marks_of(names: Iterable[str], kinds: Iterable[Any]) -> Marks:
     """The marks of the columns of a relation."""
-    found = ((name, list(map(mark_of, leaves_of(kind)))) for name, kind in zip(names, kinds, strict=True))
-    return {name: marks for name, marks in found if any(marks)}
+    columns = ((name, list(map(mark_of, leaves_of(kind)))) for name, kind in zip(names, kinds, strict=True))
+    return {name: marks for name, marks in columns if any(marks)}
 
 
 def marks_in(metadata: Mapping[bytes, bytes] | None) -> Marks:
     """The marks in the metadata of a schema. Anybody may have written them, so unknown ones are left out."""
     try:
-        said = cast("dict[str, Any]", json.loads((metadata or {}).get(MARKS, b"{}")))
-        return {name: list(marks) for name, marks in said.items() if all(each in _KNOWN for each in marks)}
+        stored = cast("dict[str, Any]", json.loads((metadata or {}).get(MARKS, b"{}")))
+        return {name: list(marks) for name, marks in stored.items() if all(mark in _KNOWN for mark in marks)}
     except (ValueError, TypeError, AttributeError, RecursionError):
         return {}
 

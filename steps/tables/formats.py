@@ -77,13 +77,13 @@ def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableEr
 
 def is_spark(kind: type) -> bool:
     """Whether a class is Spark's. Comity never collects the rows of its data frames."""
-    return any(each.__module__.partition(".")[0] == "pyspark" for each in kind.__mro__)
+    return any(base.__module__.partition(".")[0] == "pyspark" for base in kind.__mro__)
 
 
 def is_spark_frame(kind: type) -> bool:
     """Whether a class is Spark's own data frame. The data frame of pandas on Spark is another class."""
     return any(
-        each.__name__ == "DataFrame" and each.__module__.startswith("pyspark.sql") for each in kind.__mro__
+        base.__name__ == "DataFrame" and base.__module__.startswith("pyspark.sql") for base in kind.__mro__
     )
 
 

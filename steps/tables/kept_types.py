@@ -49,8 +49,8 @@ class SeenTypes:
         """Note the categories of some rows, and return these rows."""
         for position in self._open:
             chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
-            found = _empty(pa.chunked_array(chunks, table.column(position).type))
-            self._empty = self._empty.set_column(position, table.column_names[position], found)
+            column = _empty(pa.chunked_array(chunks, table.column(position).type))
+            self._empty = self._empty.set_column(position, table.column_names[position], column)
         self._open = [at for at in self._open if pa.types.is_dictionary(self._empty.column(at).type)]
         return table
 
@@ -73,10 +73,10 @@ def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> Batches:
 
     def rows() -> Iterator[Table]:
         for table in tables:
-            found = table if plain else typed(table, types)
-            if not found.schema.equals(wanted.schema):
+            batch = table if plain else typed(table, types)
+            if not batch.schema.equals(wanted.schema):
                 raise TypesChangedError
-            yield found
+            yield batch
 
     return Batches(wanted.schema, rows())
 
@@ -89,7 +89,7 @@ def typed(table: Table, types: str) -> Table:
     for position, name in enumerate(table.column_names):
         column = table.column(position)
         if wanted is not None and name in wanted.schema.names:
-            column = _as(column, wanted.column(name))
+            column = _in_type_of(column, wanted.column(name))
         elif column.type == pa.int32() and column.null_count == len(column):
             # A database keeps a column without a type as int32.
             column = pa.chunked_array([pa.nulls(len(column))])
@@ -127,23 +127,23 @@ def _parsed(types: str) -> Any:
         return None
 
 
-def _as(column: Any, empty: Any) -> Any:
+def _in_type_of(column: Any, empty: Any) -> Any:
     """The column in the type of an empty one, if it has the same values in it."""
     kind = empty.type
     if column.type == kind:
         return column
     try:
         if pa.types.is_null(kind):
-            found = pa.chunked_array([pa.nulls(len(column))])
+            retyped = pa.chunked_array([pa.nulls(len(column))])
         elif pa.types.is_dictionary(kind):
             indices = pc.index_in(column, value_set=empty.dictionary.cast(column.type))
             chunks = indices.cast(kind.index_type).combine_chunks()
-            found = pa.chunked_array(
+            retyped = pa.chunked_array(
                 [pa.DictionaryArray.from_arrays(chunks, empty.dictionary, ordered=kind.ordered)]
             )
         else:
-            found = column.cast(kind)
-        one, other = (plain_table(pa.table({"": each})).column(0) for each in (column, found))
+            retyped = column.cast(kind)
+        before, after = (plain_table(pa.table({"": cells})).column(0) for cells in (column, retyped))
     except pa.ArrowException:
         return column
-    return found if one.equals(other) else column
+    return retyped if before.equals(after) else column

@@ -30,7 +30,7 @@ def nesting_of(kind: Any) -> str:
 def leaf_types(kind: Any) -> list[Any]:
     """The types of the leaves, in the order in which `mapped` numbers them."""
     return (
-        [leaf for each in inner_fields(kind) for leaf in leaf_types(each.type)]
+        [leaf for field in inner_fields(kind) for leaf in leaf_types(field.type)]
         if nesting_of(kind)
         else [kind]
     )
@@ -51,8 +51,8 @@ def _mapped(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int
         return change(array, next(numbers))
     missing = array.is_null()
     if nesting == "struct":
-        fields = [_mapped(each, change, numbers) for each in array.flatten()]
-        return pa.StructArray.from_arrays(fields, [each.name for each in kind], mask=missing)
+        fields = [_mapped(child, change, numbers) for child in array.flatten()]
+        return pa.StructArray.from_arrays(fields, [field.name for field in kind], mask=missing)
     if nesting == "map":
         array = pa.ListArray.from_buffers(
             pa.list_(kind.field(0)),
@@ -65,7 +65,7 @@ def _mapped(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int
     # A list is missing if its offset is.
     offsets = pa.array(ends, pa.int32(), mask=np.append(missing.to_numpy(zero_copy_only=False), False))
     if nesting == "map":
-        keys, items = (_mapped(each, change, numbers) for each in array.flatten().flatten())
+        keys, items = (_mapped(child, change, numbers) for child in array.flatten().flatten())
         return pa.MapArray.from_arrays(offsets, keys, items)
     lists = pa.ListArray.from_arrays(offsets, _mapped(array.flatten(), change, numbers))
     is_same = nesting == "array" and lists.type.value_type == kind.value_type

@@ -33,8 +33,8 @@ class OpenFile:
             OSError: it cannot be opened.
         """
         self.handle = os.dup(path) if isinstance(path, int) else os.open(path, _READ_FLAGS)
-        found = os.fstat(self.handle)
-        self.changed_ns, self.size = found.st_mtime_ns, found.st_size
+        status = os.fstat(self.handle)
+        self.changed_ns, self.size = status.st_mtime_ns, status.st_size
 
     def __del__(self) -> None:
         if hasattr(self, "handle"):
@@ -43,8 +43,8 @@ class OpenFile:
     @property
     def is_unchanged(self) -> bool:
         """Whether nobody has written to the file since it was opened."""
-        found = os.fstat(self.handle)
-        return (found.st_mtime_ns, found.st_size) == (self.changed_ns, self.size)
+        status = os.fstat(self.handle)
+        return (status.st_mtime_ns, status.st_size) == (self.changed_ns, self.size)
 
     def view(self) -> FileView:
         """The file from its beginning, for one more reader."""
@@ -101,5 +101,5 @@ def files_below(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
     if not path.is_dir():
         yield "", path
         return
-    found = {each.relative_to(path).as_posix(): each for each in path.rglob("*") if each.is_file()}
-    yield from sorted(found.items())
+    files = {file.relative_to(path).as_posix(): file for file in path.rglob("*") if file.is_file()}
+    yield from sorted(files.items())

@@ -78,8 +78,8 @@ def check_index(index: Any) -> None:
 
 def without_row_numbers(table: Any) -> Any:
     """The table of a Parquet file without the row numbers that pandas writes after rows were filtered or sorted."""
-    said: dict[str, Any] = table.schema.pandas_metadata or {}
-    index: list[Any] = said.get("index_columns", [])
+    metadata: dict[str, Any] = table.schema.pandas_metadata or {}
+    index: list[Any] = metadata.get("index_columns", [])
     unnamed = [name for name in index if isinstance(name, str) and name.startswith("__index_level_")]
     return table.drop_columns(
         [name for name in unnamed if pa.types.is_integer(table.schema.field(name).type)]
@@ -117,14 +117,14 @@ def kept_metadata(schema: Any) -> dict[str, str] | None:
     """The metadata of a schema, reduced to the kind of table and to types that Arrow lacks; None if empty."""
     entries = _entries(schema.pandas_metadata)
     known = [(field, entries[field.name]) for field in schema if field.name in entries]
-    columns = [_entry(field, entry["numpy_type"]) for field, entry in known if _is_own(entry, field)]
+    columns = [_entry(field, entry["numpy_type"]) for field, entry in known if _is_pandas_type(entry, field)]
     listed = json.loads(schema_metadata(schema).get(_ARROWS, b"[]"))
     arrows = [name for name in schema.names if name in listed]
     kind = {KIND.decode(): schema.metadata[KIND].decode()} if KIND in schema_metadata(schema) else {}
-    said = _metadata({}, columns) if columns else {}
-    if marks := {name: each for name, each in marks_in(schema.metadata).items() if name in schema.names}:
-        said[MARKS.decode()] = json.dumps(marks, sort_keys=True)
-    return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **said} or None
+    kept = _metadata({}, columns) if columns else {}
+    if marks := {name: leaves for name, leaves in marks_in(schema.metadata).items() if name in schema.names}:
+        kept[MARKS.decode()] = json.dumps(marks, sort_keys=True)
+    return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **kept} or None
 
 
 def pandas_frame(table: Any) -> Any:
@@ -133,20 +133,20 @@ def pandas_frame(table: Any) -> Any:
     Without such a type, whole numbers get numpy's type. If values are missing, they get pandas' own type, because numpy
     has no missing whole number, and large numbers would be rounded as floats.
     """
-    said: dict[str, Any] = table.schema.pandas_metadata or {}
-    entries = _entries(said)
+    metadata: dict[str, Any] = table.schema.pandas_metadata or {}
+    entries = _entries(metadata)
     arrows = set(json.loads(schema_metadata(table.schema).get(_ARROWS, b"[]")))
     kept: dict[int, Any] = {}
     for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
         entry = entries.get(field.name, _entry(field, ""))
-        if field.name in arrows or _is_arrows(entry) or _is_finer(column):
+        if field.name in arrows or _is_arrow_dtype(entry) or _has_nanoseconds(column):
             kept[position] = pd.arrays.ArrowExtensionArray(column)
             table = table.set_column(position, field.name, pa.nulls(len(column)))
             entries.pop(field.name, None)
-        elif pa.types.is_integer(field.type) and column.null_count and not _is_own(entry, field):
+        elif pa.types.is_integer(field.type) and column.null_count and not _is_pandas_type(entry, field):
             entries[field.name] = {**entry, "numpy_type": _NULLABLE[str(field.type)]}
     if entries or kept:
-        table = table.replace_schema_metadata(_metadata(said, list(entries.values())))
+        table = table.replace_schema_metadata(_metadata(metadata, list(entries.values())))
     # Whole numbers in lists and structures have no column that could get a type.
     frame = table.to_pandas(integer_object_nulls=True)
     for position, column in kept.items():
@@ -154,12 +154,12 @@ def pandas_frame(table: Any) -> Any:
     return frame
 
 
-def _is_arrows(entry: Mapping[str, Any]) -> bool:
+def _is_arrow_dtype(entry: Mapping[str, Any]) -> bool:
     """Whether pandas kept a column in a type of Arrow (`ArrowDtype`)."""
     return str(entry["numpy_type"]).endswith("[pyarrow]")
 
 
-def _is_finer(column: Any) -> bool:
+def _has_nanoseconds(column: Any) -> bool:
     """Whether a column has times of day with nanoseconds, which Python's times do not have."""
     if not (pa.types.is_time64(column.type) and column.type.unit == "ns"):
         return False
@@ -167,7 +167,7 @@ def _is_finer(column: Any) -> bool:
     return not whole.equals(column)
 
 
-def _is_own(entry: Mapping[str, Any], field: Any) -> bool:
+def _is_pandas_type(entry: Mapping[str, Any], field: Any) -> bool:
     """Whether a column has a type that only pandas has. If the column was cast, its entry may be out of date."""
     return bool(entry["numpy_type"] == _NULLABLE.get(str(field.type)))
 
@@ -224,7 +224,7 @@ def whole_table_of(frame: Any) -> Any:
             and any(word in str(column.type) for word in _FITTED)
             and not all(map(_is_kept, frame[name], column.to_pylist()))
         ):
-            raise _mixed(name, frame[name])
+            raise _mixed_types_error(name, frame[name])
     return table
 
 
@@ -236,7 +236,7 @@ def _with_maps(frame: Any) -> Any:
     """
     maps: dict[str, Any] = {}
     for name in frame.columns:
-        if (problem := _problem(name, frame[name])) is not None:
+        if (problem := _conversion_error(name, frame[name])) is not None:
             try:
                 maps[name] = _maps(name, frame[name].tolist())
             except ARROW_ERRORS:
@@ -263,8 +263,8 @@ def _maps(name: str, cells: list[Any]) -> Any:
     pairs = [pair for row in rows if row for pair in row]
     try:
         keys, items = (
-            whole_table_of(pd.DataFrame({name: pd.Series(each, dtype=object)})).column(0).combine_chunks()
-            for each in zip(*pairs, strict=True)
+            whole_table_of(pd.DataFrame({name: pd.Series(side, dtype=object)})).column(0).combine_chunks()
+            for side in zip(*pairs, strict=True)
         )
     except UnwritableError:
         keys = items = None
@@ -288,22 +288,22 @@ def _is_pair(value: Any) -> bool:
     return type(value) is tuple and len(cast("tuple[object, ...]", value)) == len(("key", "value"))
 
 
-def _is_kept(given: object, kept: object) -> bool:
+def _is_kept(original: object, kept: object) -> bool:
     """Whether Arrow has kept a value. A missing value is kept as None."""
     if isinstance(kept, dict):
-        fields = cast("Mapping[object, object]", given)
+        fields = cast("Mapping[object, object]", original)
         return all(
-            _is_kept(fields.get(name), each) for name, each in cast("dict[object, object]", kept).items()
+            _is_kept(fields.get(name), inner) for name, inner in cast("dict[object, object]", kept).items()
         )
     if isinstance(kept, list):
-        return all(map(_is_kept, cast("Iterable[object]", given), cast("list[object]", kept)))
+        return all(map(_is_kept, cast("Iterable[object]", original), cast("list[object]", kept)))
     # A time at midnight is a date.
     return kept is None or bool(
-        given == kept or (type(kept) is date and given == datetime.combine(kept, time()))
+        original == kept or (type(kept) is date and original == datetime.combine(kept, time()))
     )
 
 
-def _problem(name: str, column: Any) -> UnwritableError | None:
+def _conversion_error(name: str, column: Any) -> UnwritableError | None:
     """The error for a column that Arrow cannot convert; None if it can."""
     try:
         pa.Array.from_pandas(column)
@@ -314,11 +314,11 @@ def _problem(name: str, column: Any) -> UnwritableError | None:
             f" emoji that was cut off. Replace it: df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8')",
         )
     except ARROW_ERRORS:
-        return _mixed(name, column)
+        return _mixed_types_error(name, column)
     return None
 
 
-def _mixed(name: str, column: Any) -> UnwritableError:
+def _mixed_types_error(name: str, column: Any) -> UnwritableError:
     """The error for a column whose values have no type in common. It shows none of them."""
     kinds = sorted(set(map(_kind, column)) - {"NoneType", "NaTType"})
     if any(kind.endswith("zone") for kind in kinds):

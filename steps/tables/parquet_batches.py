@@ -49,8 +49,8 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
     try:
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
             # A table without rows has one group, too.
-            first = next(found := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), schema.empty_table())
-            for group in chain([first], found):
+            first = next(parts := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), schema.empty_table())
+            for group in chain([first], parts):
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
         raise not_held(table.schema, "parquet") from None
@@ -78,10 +78,10 @@ class ParquetTable:
     @property
     def schema(self) -> Any:
         """The schema of the columns."""
-        found = self._parquet().schema_arrow
+        schema = self._parquet().schema_arrow
         if self.chosen is None:
-            return found
-        return pa.schema([found.field(name) for name in self.chosen], metadata=found.metadata)
+            return schema
+        return pa.schema([schema.field(name) for name in self.chosen], metadata=schema.metadata)
 
     @property
     def columns(self) -> list[str]:
@@ -139,8 +139,8 @@ def relation_of(table: ParquetTable) -> Any:
     dataset: Any = importlib.import_module("pyarrow.dataset")
     form = dataset.ParquetFileFormat()
     fragment = form.make_fragment(table.view())
-    found = dataset.FileSystemDataset([fragment], table.schema, form)
-    return importlib.import_module("duckdb").connect().from_arrow(found)
+    source = dataset.FileSystemDataset([fragment], table.schema, form)
+    return importlib.import_module("duckdb").connect().from_arrow(source)
 
 
 def query_of(table: ParquetTable) -> Any:

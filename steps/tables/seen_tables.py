@@ -54,9 +54,9 @@ def columns_in(value: Any) -> list[str] | None:
     if is_columnar(value):
         return list(value)
     if isinstance(value, Mapping):
-        return _joined(map(columns_in, cast("Mapping[object, object]", value).values()))
+        return _all_names(map(columns_in, cast("Mapping[object, object]", value).values()))
     if type(value) in (list, tuple):
-        return _joined(map(_fields_of, value))
+        return _all_names(map(_fields_of, value))
     return None
 
 
@@ -76,19 +76,19 @@ def _fields_of(row: Any) -> Sequence[str] | None:
     if isinstance(row, Mapping):
         return list(map(str, cast("Mapping[object, object]", row)))
     if dataclasses.is_dataclass(kind):
-        return [*(each.name for each in dataclasses.fields(kind)), *getattr(row, "__dict__", ())]
+        return [*(field.name for field in dataclasses.fields(kind)), *getattr(row, "__dict__", ())]
     if hasattr(kind, "model_fields"):
         return [name for name, _ in row]
     return columns_in(row) if is_table(row) else getattr(kind, "_fields", None)
 
 
-def _joined(several: Iterable[Sequence[str] | None]) -> list[str] | None:
-    found: dict[str, None] = {}
+def _all_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
+    union: dict[str, None] = {}
     for names in several:
         if names is None:
             return None
-        found.update(dict.fromkeys(names))
-    return list(found)
+        union.update(dict.fromkeys(names))
+    return list(union)
 
 
 def seen_in(value: Any) -> SeenTable | None:
@@ -151,10 +151,10 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
                 described = pq.read_metadata(opened) if is_parquet else None
             if described is not None:
                 schemas.append(described.schema.to_arrow_schema())
-                own, count = schemas[-1].names, described.num_rows
+                columns, count = schemas[-1].names, described.num_rows
             elif csv and file.suffix.lower() == ".csv":
                 table = _csv_cells(file, None)
-                own, count = table.column_names, table.num_rows
+                columns, count = table.column_names, table.num_rows
             elif below and file.name.startswith(("_", ".")):
                 # Marks and checksums of the writer, such as `_SUCCESS`.
                 continue
@@ -162,19 +162,21 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
                 return None
             # A folder such as `country=NO` holds the value of a column.
             keys = dict(part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
-            files.append((partial(_parquet_cells if is_parquet else _csv_cells, file), own, keys))
-            names.append([*own, *keys])
+            files.append((partial(_parquet_cells if is_parquet else _csv_cells, file), columns, keys))
+            names.append([*columns, *keys])
             rows += count
 
-        def parts(some: Sequence[str]) -> Iterator[Table]:
-            for read, own, keys in files:
-                table = read([name for name in some if name in own])
-                for name in (name for name in some if name in keys and name not in own):
+        def parts(wanted: Sequence[str]) -> Iterator[Table]:
+            for read, in_file, keys in files:
+                table = read([name for name in wanted if name in in_file])
+                for name in (name for name in wanted if name in keys and name not in in_file):
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
         return (
-            SeenTable(_joined(names) or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+            SeenTable(_all_names(names) or (), lambda: rows, parts, schemas=lambda: schemas)
+            if files
+            else None
         )
     return None
 
