@@ -53,7 +53,7 @@ class Agent:
         return realm_under(self.first.body)
 
     def patterns(self) -> list[str]:
-        return sorted({pattern for each in self.credentials.values() for pattern in each.body.assets})
+        return sorted({pattern for record in self.credentials.values() for pattern in record.body.assets})
 
     def covers(self, asset: str) -> bool:
         return any(pattern_matches(pattern, asset) for pattern in self.patterns())
@@ -81,7 +81,7 @@ class Agent:
         today, requests = start_of_day(self.core), requests_of(self.core)
         limited = (link for link in self.links() if link.requests_max)
         return min(
-            (max(0, each.requests_max - requests.count(each.subject, today)) for each in limited),
+            (max(0, link.requests_max - requests.count(link.subject, today)) for link in limited),
             default=None,
         )
 
@@ -124,9 +124,12 @@ def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
         run = form.run()
     except (ValueError, DecodeError, VerificationError) as exc:
         raise Refused("ticket_unverified", f"the tickets of the call do not verify: {exc}", 403) from exc
-    if any(each.body.run != run or abs(core.clock.now() - each.header.at) > TICKET_AGE_S for each in tickets):
-        said = f"the ticket is for another call, or its time differs from the node's by more than {TICKET_AGE_S} s"
-        raise Refused("ticket_unverified", said, 403)
+    if any(
+        ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S
+        for ticket in tickets
+    ):
+        message = f"the ticket is for another call, or its time differs from the node's by more than {TICKET_AGE_S} s"
+        raise Refused("ticket_unverified", message, 403)
     if requests_of(core).get(run) is not None:
         raise Refused("ticket_used", "this call was made before")
     return agent
@@ -138,7 +141,7 @@ def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRec
     Raises:
         ValueError, DecodeError, VerificationError: they are not the tickets of one agent of this organization.
     """
-    cores = {each.coalition: each for each in core.coalitions}
+    cores = {other.coalition: other for other in core.coalitions}
     credentials: dict[CoalitionCore, VerifiedRecord[Credential]] = {}
     tickets: list[VerifiedRecord[LaunchTicket]] = []
     for record in tickets_in(base64.b64decode(text, validate=True))[: len(cores)]:
@@ -149,7 +152,9 @@ def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRec
             raise ValueError("a record is not the launch ticket of a credential")
         credentials[there] = held
         tickets.append(ticket)
-    holders = {(each.member, each.body.subject_kind, each.body.subject) for each in credentials.values()}
+    holders = {
+        (record.member, record.body.subject_kind, record.body.subject) for record in credentials.values()
+    }
     if [holder[:2] for holder in holders] != [(core.identity.member, "agent")]:
         raise ValueError(f"they are not of one agent of {core.identity.member}")
     return Agent(credentials), tickets

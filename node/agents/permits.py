@@ -79,7 +79,7 @@ class PermittedCall:
         step = catalogue.step_of(self.request, [], None)
         steps = [catalogue.extract_step(step, tables, self.agent.first.member)]
         steps += [catalogue.result_step(step, asset, None)] if asset else []
-        return [_newest_lists(self.service.core, each, self.agent.realm) for each in steps]
+        return [_newest_lists(self.service.core, form, self.agent.realm) for form in steps]
 
     def _is_current(self, step: StepForm, intent: str) -> bool:
         return _is_current(self.service.core, step, self.defaults(), bytes.fromhex(intent))
@@ -104,13 +104,13 @@ class PermittedCall:
         request, member = self.request, self.agent.first.member
         if not tables:
             return Permitted(catalogue.step_of(request, [], context), StepAnswer("", "execute")), []
-        for earlier in await self._in_core(self._openings):
-            found = await self._in_core(self._reopened, earlier, tables, context)
-            if found is not None and found[0].answer.outcome in PERMITTED:
-                said = await self._voted(found[0].answer, None)
-                if said.outcome in PERMITTED:
-                    request.intents, request.opens = [said.intent], earlier.id == request.id
-                    return Permitted(found[0].form, said), found[1]
+        for earlier in await self._in_core(self._reusable_requests):
+            reopened = await self._in_core(self._reopened, earlier, tables, context)
+            if reopened is not None and reopened[0].answer.outcome in PERMITTED:
+                answer = await self._voted(reopened[0].answer, None)
+                if answer.outcome in PERMITTED:
+                    request.intents, request.opens = [answer.intent], earlier.id == request.id
+                    return Permitted(reopened[0].form, answer), reopened[1]
             self.outdated.append(earlier.intents[0])
         step = await self._in_core(
             catalogue.extract_step, catalogue.step_of(request, tables, context), tables, member
@@ -118,32 +118,36 @@ class PermittedCall:
         request.intents, request.opens = [], True
         return Permitted(step, await self._submitted(step, ends)), tables
 
-    def _openings(self) -> list[AgentRequest]:
+    def _reusable_requests(self) -> list[AgentRequest]:
         """The earlier requests whose extracts have the tables of this one, the smallest first."""
         request, now = self.request, self.service.core.clock.now()
-        found = [
-            each
-            for each in requests_of(self.service.core).opening(request.agent, OPENINGS_MAX)
-            if (each.credential, each.purpose) == (request.credential, request.purpose)
-            and each.intents
-            and each.intents[0] not in self.outdated
+        openings = [
+            earlier
+            for earlier in requests_of(self.service.core).opening(request.agent, OPENINGS_MAX)
+            if (earlier.credential, earlier.purpose) == (request.credential, request.purpose)
+            and earlier.intents
+            and earlier.intents[0] not in self.outdated
             and not (
-                each.outcome == "error"
-                and each.code not in OF_STATEMENT
-                and len(each.versions) > len(request.versions)
+                earlier.outcome == "error"
+                and earlier.code not in OF_STATEMENT
+                and len(earlier.versions) > len(request.versions)
             )
-            and now < each.at + ASK_AGE_S_MAX
-            and (each.statement == request.statement or not any(map(self._has_reviews, (each, request))))
+            and now < earlier.at + ASK_AGE_S_MAX
+            and (
+                earlier.statement == request.statement or not any(map(self._has_reviews, (earlier, request)))
+            )
         ]
         self.outdated.extend(
-            each.intents[0]
-            for each in found
-            if any(each.versions.get(name, ids) != ids for name, ids in request.versions.items())
+            earlier.intents[0]
+            for earlier in openings
+            if any(earlier.versions.get(name, ids) != ids for name, ids in request.versions.items())
         )
-        having = (
-            each for each in found if all(each.versions.get(k) == v for k, v in request.versions.items())
+        covering = (
+            earlier
+            for earlier in openings
+            if all(earlier.versions.get(k) == v for k, v in request.versions.items())
         )
-        return sorted(having, key=lambda opening: len(opening.versions))
+        return sorted(covering, key=lambda opening: len(opening.versions))
 
     def _has_reviews(self, request: AgentRequest) -> bool:
         """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
@@ -154,7 +158,7 @@ class PermittedCall:
         self, earlier: AgentRequest, tables: list[Table], context: ContextForm | None
     ) -> tuple[Permitted, list[Table]] | None:
         """The decision on an earlier request and its tables, if a new request for them would be the same."""
-        known, intent = {each.asset: each for each in tables}, earlier.intents[0]
+        known, intent = {table.asset: table for table in tables}, earlier.intents[0]
         # A restored node continues no intent from before.
         with suppress(Refused):
             opened = [known.get(name) or catalogue.table_of(self.agent, name) for name in earlier.versions]
@@ -167,10 +171,10 @@ class PermittedCall:
     async def _submitted(self, step: StepForm, ends: float | None) -> StepAnswer:
         def filed() -> StepAnswer:
             core, request = self.service.core, self.request
-            said = decisions.submit(core, step, self.defaults())
-            request.intents = [*request.intents, *filter(None, [said.intent])]
+            answer = decisions.submit(core, step, self.defaults())
+            request.intents = [*request.intents, *filter(None, [answer.intent])]
             requests_of(core).save(request)
-            return said
+            return answer
 
         return await self._voted(await self._in_core(filed), ends)
 
@@ -180,7 +184,7 @@ class PermittedCall:
             return answer
         intent, first_ends = bytes.fromhex(answer.intent), trio.current_time() + VOTES_S
         while True:
-            answer = await self._in_core(_standing, self.service.core, intent)
+            answer = await self._in_core(_renewed_answer, self.service.core, intent)
             is_voted = answer.outcome == "held" or bool(answer.needs or answer.causes)
             until = max(ends or 0.0, 0.0 if is_voted else first_ends)
             if answer.outcome not in UNSETTLED or trio.current_time() >= until or answer.declined:
@@ -195,22 +199,22 @@ def _is_current(core: CoalitionCore, step: StepForm, defaults: Defaults, intent:
         parts = shares.drafted(core, with_lists(core, step), defaults)
     except Refused:
         return False
-    rows = {each: each.store.intent(own) for each, own in together(core, intent)}
-    filed = {each: row.dedup for each, row in rows.items() if row is not None}
+    rows = {holder: holder.store.intent(own) for holder, own in together(core, intent)}
+    filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
     return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
 
 def _newest_lists(core: CoalitionCore, step: StepForm, realm: str) -> list[Slot | None]:
     """The newest version of each list that rules can apply to the outputs of a step."""
-    names = (asset_id(core, each.asset) for each in with_lists(core, replace(step, inputs=[])).inputs)
+    names = (asset_id(core, entry.asset) for entry in with_lists(core, replace(step, inputs=[])).inputs)
     versions = (newest_version(core.coalitions, name, "", realm) for name in names)
-    return [each.slot if each is not None else None for each in versions]
+    return [version.slot if version is not None else None for version in versions]
 
 
-def _standing(core: CoalitionCore, intent: bytes) -> StepAnswer:
+def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
-    said, is_stale = decisions.answer(core, intent), False
-    for coalition, own in together(core, intent) if said.outcome in PERMITTED else ():
+    answer, is_stale = decisions.answer(core, intent), False
+    for coalition, own in together(core, intent) if answer.outcome in PERMITTED else ():
         tracked = coalition.requester.tracked(own)
         if (
             tracked is None
@@ -220,17 +224,17 @@ def _standing(core: CoalitionCore, intent: bytes) -> StepAnswer:
         ):
             coalition.ask_again(own)
             is_stale = True
-    return StepAnswer(said.intent, "defer") if is_stale else said
+    return StepAnswer(answer.intent, "defer") if is_stale else answer
 
 
 def _is_judged_otherwise(core: CoalitionCore, tracked: TrackedIntent) -> bool:
     """Whether new records or the time have changed this node's own vote. Approvals end, and rules may read the hour."""
-    own = tracked.votes.get(core.identity.member)
-    if own is None:
+    own_vote = tracked.votes.get(core.identity.member)
+    if own_vote is None:
         return False
-    offered = tuple(each.record for each in tracked.offered)
+    offered = tuple(offer.record for offer in tracked.offered)
     judgement = judge(case_of(core, Draft(tracked.intent.record, offered, b"", b"")))
-    return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
+    return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own_vote.body.judgements)
 
 
 def clear_extract(core: CoalitionCore, extract: StepAnswer) -> Cleared[Literal["extract"]]:

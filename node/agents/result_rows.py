@@ -67,13 +67,13 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
-    parts = await service.call(_of_answer, core, runners.home, record, now) or await _of_table(
+    parts = await service.call(_answer_parts, core, runners.home, record, now) or await _table_parts(
         service, runners, record, now
     )
 
     def keep() -> None:
         # A credential or a consent may have been withdrawn while the runner was reading.
-        _admitted(core, record, now)
+        _clear_look(core, record, now)
         if not core.publish([record], (), durable=True).admitted:
             raise Refused("look_refused", "the request cannot be recorded", 409)
 
@@ -81,12 +81,12 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     return parts
 
 
-async def _of_table(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
+async def _table_parts(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
     core = service.core
     if not runners.has_data:
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
     job = await service.call(
-        lambda: _job(_admitted(core, record, now), runners.home, record.header.authority)
+        lambda: _look_job(_clear_look(core, record, now), runners.home, record.header.authority)
     )
     done = await runners.do(LOOKED, job)
     if done.code:
@@ -95,9 +95,9 @@ async def _of_table(service: Service, runners: Runners, record: SignedRecord, no
     return done.parts
 
 
-def _of_answer(core: CoalitionCore, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
+def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: int) -> list[LookPart]:
     """All figures of an answer to a pooled query; empty for another result. The node has the file itself."""
-    cleared = _admitted(core, record, now)
+    cleared = _clear_look(core, record, now)
     if not is_answer(cleared.request.versions[0][1].body.asset):
         return []
     (person,) = core.holdings.get_all([record.header.authority], Credential)
@@ -117,21 +117,21 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
     Raises:
         Refused: `data_unreadable`.
     """
-    for core, made in with_twins(*cleared.request.versions[0]):
-        kept, question = pool_files.figures_of(home, made.id), question_behind(core.holdings, made)
+    for core, version in with_twins(*cleared.request.versions[0]):
+        kept, question = pool_files.figures_of(home, version.id), question_behind(core.holdings, version)
         terms = terms_named(core.holdings, question.body.terms) if question is not None else None
         if kept is None or terms is None:
             continue
-        if (file := kept.file).digest != made.body.content.digest:
+        if (file := kept.file).digest != version.body.content.digest:
             continue
         try:
             if file.is_sealed:
                 file = unsealed(
                     file, give(cleared, home, giving, same_bytes=False).get(heading_in(file.content))
                 )
-            if is_answer(made.body.asset):
+            if is_answer(version.body.asset):
                 return figure_table(
-                    terms, pool_answers(terms, {made.member: decode_answer_file(file.content)})
+                    terms, pool_answers(terms, {version.member: decode_answer_file(file.content)})
                 )
             return figure_table(terms, msgspec.json.decode(file.content, type=Pooled))
         except (DecodeError, msgspec.DecodeError) as exc:
@@ -139,27 +139,28 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
     raise Refused("data_unreadable", "this node keeps no figures of this version")
 
 
-def _admitted(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
+def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
     """The clearance of the version whose rows a request may have."""
     header = record.header
     try:
-        said = verify(record, core.holdings.directory)
+        signed = verify(record, core.holdings.directory)
     except (VerificationError, DecodeError) as exc:
         raise Refused("look_refused", f"the request does not verify: {exc}", 409) from exc
     credential = core.holdings.get(header.authority, Credential)
-    if not is_a(said, Observation) or (said.body.claim, header.outcome, len(header.subject)) != (
+    if not is_a(signed, Observation) or (signed.body.claim, header.outcome, len(header.subject)) != (
         LOOKED,
         "observed",
         1,
     ):
         raise Refused("look_refused", "the record is not a request to look at one version", 409)
-    made = held_version(core, header.subject[0])
-    may = credential is not None and classes_to_look(core, made, credential)
-    request, is_fresh = look_request(core, made), abs(now - header.at) <= FRESH_S
-    count = len(core.store.about(made.id, "observation", member=made.member, limit=STATEMENTS_MAX))
+    version = held_version(core, header.subject[0])
+    may_look = credential is not None and classes_to_look(core, version, credential)
+    request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
+    count = len(core.store.about(version.id, "observation", member=version.member, limit=STATEMENTS_MAX))
     problems = {
-        f"the rows are only shown to a person of {made.member} who may approve this result": not may,
-        "the request names other content than the version has": said.body.shown != made.body.content.digest,
+        f"the rows are only shown to a person of {version.member} who may approve this result": not may_look,
+        "the request names other content than the version has": signed.body.shown
+        != version.body.content.digest,
         f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
         "the request was used already: sign a new one": bool(core.store.holds([record.id])),
         f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
@@ -174,41 +175,41 @@ def _admitted(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Li
         ) from None
 
 
-def _job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
-    ((core, made),) = cleared.request.versions
-    governance, body, state = governance_in(core), made.body, made.header.governance
-    results, version = results_of(core, made), _stored(made)
+def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
+    ((core, version),) = cleared.request.versions
+    governance, body, state = governance_in(core), version.body, version.header.governance
+    results, stored = results_of(core, version), _stored(version)
     earlier = chain(
-        (each.last_approved for each in results if each.last_approved is not None),
+        (result.last_approved for result in results if result.last_approved is not None),
         (
             old
-            for old in versions_before(core.holdings, made)
-            for r in results
-            if released(core.holdings, old, r.to)
+            for old in versions_before(core.holdings, version)
+            for result in results
+            if released(core.holdings, old, result.to)
         ),
     )
-    before = next((each for each in earlier if each.body.generation < body.generation), None)
+    before = next((old for old in earlier if old.body.generation < body.generation), None)
     classes: dict[str, list[str]] = {}
     for column, name in data_of(governance, body.asset, state, body.content.columns).columns if state else ():
         classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
     terms = [
-        each.parameters for each in (state.restrictions if state else ()) if each.code == "min_group_rows"
+        term.parameters for term in (state.restrictions if state else ()) if term.code == "min_group_rows"
     ]
     rules = (rule for bundle in governance.bundles if (rule := bundle.rule_for(body.asset)))
-    grouped_by = _among(version, *(rule.rows_by for rule in rules), *(each.get("column") for each in terms))[
-        :1
-    ]
-    several = (_among(version, *columns_of(term)) for term in terms if "columns" in term)
+    grouped_by = _columns_among(
+        stored, *(rule.rows_by for rule in rules), *(term.get("column") for term in terms)
+    )[:1]
+    several = (_columns_among(stored, *columns_of(term)) for term in terms if "columns" in term)
     grouped_by = max(several, key=len, default=list[str]()) or grouped_by
     indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
-    persons = _among(version, *(each.get("distinct") for each in terms), indexed)
+    persons = _columns_among(stored, *(term.get("distinct") for term in terms), indexed)
     grouped_by = grouped_by or [
-        name for name in version.columns if "quasi_identifier" in classes.get(name, ())
+        name for name in stored.columns if "quasi_identifier" in classes.get(name, ())
     ]
     (person,) = core.holdings.get_all([credential], Credential)
     giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
-    keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, made) else {}
-    old, names = _stored(before) if before is not None else None, next(iter(persons), "")
+    keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
+    old, person_column = _stored(before) if before is not None else None, next(iter(persons), "")
     if before is not None:
         try:
             compared = clear(Request("check", core, [(core, before)]))
@@ -216,17 +217,25 @@ def _job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None
         except NotCleared:
             # Only its record is compared, and not its rows.
             old = replace(_stored(before), media_type="")
-    return Look(body.asset, body.partition, version, old, classes, grouped_by, names, list(keys.items()))
+    return Look(
+        body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
+    )
 
 
-def _among(version: Stored, *names: object) -> list[str]:
+def _columns_among(version: Stored, *names: object) -> list[str]:
     """Those of some columns that a version has, as it spells them."""
     return [
-        own for name in names if name for own in version.columns if own.casefold() == str(name).casefold()
+        column
+        for name in names
+        if name
+        for column in version.columns
+        if column.casefold() == str(name).casefold()
     ]
 
 
-def _stored(made: VersionRecord) -> Stored:
-    held = made.body.content
-    columns = list(map(column_as_written, held.columns))
-    return Stored(made.body.generation, held.digest.hex(), held.size, held.media_type, held.rows, columns)
+def _stored(version: VersionRecord) -> Stored:
+    content = version.body.content
+    columns = list(map(column_as_written, content.columns))
+    return Stored(
+        version.body.generation, content.digest.hex(), content.size, content.media_type, content.rows, columns
+    )

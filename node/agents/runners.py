@@ -121,7 +121,7 @@ class Runners:
         Raises:
             Refused: `agents_off`, `busy`.
         """
-        runner = self._runners.pop(credential, None) or self._new(credential)
+        runner = self._runners.pop(credential, None) or self._new_runner(credential)
         self._runners[credential] = runner
         async with runner.turn:
             try:
@@ -139,7 +139,7 @@ class Runners:
         if done.walls and done.walls != runner.walls:
             runner.walls = done.walls
             log.info("agent_runner_started", credential=credential, walls=" ".join(done.walls))
-            if sys.platform == "linux" and (missing := [each for each in WALLS if each not in done.walls]):
+            if sys.platform == "linux" and (missing := [wall for wall in WALLS if wall not in done.walls]):
                 log.warning("agent_walls_missing", credential=credential, walls=" ".join(missing))
         if not done.version:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -159,14 +159,14 @@ class Runners:
             runner.is_stale = True
             self.end(credential)
 
-    def _new(self, credential: str) -> _Runner:
+    def _new_runner(self, credential: str) -> _Runner:
         config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
         places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
         if not (places or config.agents_results or is_pool):
             hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
             raise Refused("agents_off", "this node runs no queries", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
-            idle = next((name for name, each in self._runners.items() if not each.turn.locked()), None)
+            idle = next((name for name, runner in self._runners.items() if not runner.turn.locked()), None)
             if idle is None:
                 raise Refused("busy", f"{RUNNERS_MAX} agents are at work", 503, "ask again in a minute")
             self.end(idle)

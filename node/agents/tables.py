@@ -66,25 +66,25 @@ class Table:
 
     def records(self) -> list[tuple[CoalitionCore, VerifiedRecord[Actuation]]]:
         """One record of each version, with the core that holds it."""
-        return [next(iter(each.records.items())) for each in self.versions.values()]
+        return [next(iter(version.records.items())) for version in self.versions.values()]
 
     def newest(self) -> tuple[CoalitionCore, VerifiedRecord[Actuation]]:
         return max(self.records(), key=lambda pair: pair[1].header.at)
 
     def cores(self) -> frozenset[CoalitionCore]:
-        return frozenset(core for each in self.versions.values() for core in each.records)
+        return frozenset(core for version in self.versions.values() for core in version.records)
 
     def ids(self) -> list[str]:
-        return [made.id.hex() for _, made in self.records()]
+        return [version.id.hex() for _, version in self.records()]
 
     def columns(self) -> list[str]:
-        spelled = dict.fromkeys(name for _, made in self.records() for name in made.body.content.columns)
+        spelled = dict.fromkeys(name for _, record in self.records() for name in record.body.content.columns)
         return list(map(column_as_written, spelled))
 
     def classes_of(self, columns: Sequence[str]) -> dict[str, list[str]]:
         """The classes of some of its columns."""
-        core, made = self.newest()
-        governance, state = governance_in(core), made.header.governance
+        core, version = self.newest()
+        governance, state = governance_in(core), version.header.governance
         entries = (
             *(state.column_classes if state else ()),
             *packed(governance, listing(governance, self.asset)),
@@ -95,13 +95,13 @@ class Table:
     def opened(self) -> Opened:
         """The table as the runner needs it."""
         is_own = self.newest()[1].member == self.newest()[0].identity.member
-        each_met: list[tuple[Obligation, ...]] = []
-        for core, made in self.records():
-            permitted = read_version(made.body, core.holdings.get)
+        by_version: list[tuple[Obligation, ...]] = []
+        for core, version in self.records():
+            permitted = read_version(version.body, core.holdings.get)
             obligations = permitted.claim.obligations if permitted is not None else ()
-            if obligations not in each_met:
-                each_met.append(obligations)
-        met = [term for term in union(*each_met) if all(term in each for each in each_met)]
+            if obligations not in by_version:
+                by_version.append(obligations)
+        met = [term for term in union(*by_version) if all(term in claimed for claimed in by_version)]
         path = self.asset.partition("/")[2]
         terms = list(map(obligation_for_bridge, met))
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
@@ -110,14 +110,16 @@ class Table:
 
     def described(self, permitted: PermittedOutput, realm: str) -> Described | None:
         """The table as the runner needs it to find types. Replaced columns are left out: their types change."""
-        made = self.newest()[1]
-        replacing = [each.parameters for each in permitted.obligations if each.code in REPLACEMENTS]
-        if made.body.content.size > DESCRIBED_BYTES_MAX or any("class" in each for each in replacing):
+        version = self.newest()[1]
+        replacing = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
+        if version.body.content.size > DESCRIBED_BYTES_MAX or any(
+            "class" in options for options in replacing
+        ):
             return None
-        replaced = {name.casefold() for each in replacing for name in columns_of(each)}
+        replaced = {name.casefold() for options in replacing for name in columns_of(options)}
         kept = [name for name in permitted.columns if name.casefold() not in replaced]
-        newest = Table(self.asset, {made.body.partition: self.versions[made.body.partition]})
-        return Described(newest.opened(), made.id.hex(), realm, replace(permitted, columns=kept))
+        newest = Table(self.asset, {version.body.partition: self.versions[version.body.partition]})
+        return Described(newest.opened(), version.id.hex(), realm, replace(permitted, columns=kept))
 
 
 def partitions_of(agent: Agent, asset: str) -> list[str]:
@@ -127,7 +129,7 @@ def partitions_of(agent: Agent, asset: str) -> list[str]:
 
 def _partitions(core: CoalitionCore, asset: str, realm: str) -> list[str]:
     heads = (standing_heads(holder, asset, realm=realm) for holder in core.coalitions)
-    return sorted({head.partition for some in heads for head in some})
+    return sorted({head.partition for of_core in heads for head in of_core})
 
 
 def versions_of(agent: Agent, asset: str) -> Table | None:
@@ -137,12 +139,12 @@ def versions_of(agent: Agent, asset: str) -> Table | None:
 
 def newest_table(core: CoalitionCore, asset: str, realm: str) -> Table | None:
     cores, keys = list(core.coalitions), _partitions(core, asset, realm)
-    found = {key: version for key in keys if (version := newest_version(cores, asset, key, realm))}
-    if "" in found and len(found) > 1:
+    versions = {key: version for key in keys if (version := newest_version(cores, asset, key, realm))}
+    if "" in versions and len(versions) > 1:
         # The asset has got partitions, or lost them. The newest version says which.
-        is_whole = not Table(asset, found).newest()[1].body.partition
-        found = {key: version for key, version in found.items() if is_whole == (not key)}
-    return Table(asset, found) if found else None
+        is_whole = not Table(asset, versions).newest()[1].body.partition
+        versions = {key: version for key, version in versions.items() if is_whole == (not key)}
+    return Table(asset, versions) if versions else None
 
 
 def table_of(agent: Agent, asset: str) -> Table:
@@ -153,8 +155,8 @@ def table_of(agent: Agent, asset: str) -> Table:
     """
     name, keys = named_here(agent.core, asset), partitions_of(agent, asset) if agent.reads(asset) else []
     if len(keys) > INPUTS_MAX and "" not in keys:
-        said = f"{name} cannot be queried: it has more than {INPUTS_MAX:,} partitions, the most that a permit names"
-        raise Refused("table_unusable", said, hint="a step of the project can join them into one table")
+        message = f"{name} cannot be queried: it has more than {INPUTS_MAX:,} partitions, the most that a permit names"
+        raise Refused("table_unusable", message, hint="a step of the project can join them into one table")
     table = versions_of(agent, asset) if keys else None
     if table is None:
         hint = (
@@ -170,7 +172,7 @@ def table_of(agent: Agent, asset: str) -> Table:
 def require_usable(core: CoalitionCore, table: Table) -> None:
     """Raises: Refused: `table_unusable`: no extract can be made of the table."""
     asset, name = table.asset, named_here(core, table.asset)
-    contents = [made.body.content for _, made in table.records()]
+    contents = [version.body.content for _, version in table.records()]
     problems = {
         "no policy covers it, or it is in audit mode": not any(
             governs(core, asset) and not core.observed().covers(asset) for core in table.cores()
@@ -181,9 +183,9 @@ def require_usable(core: CoalitionCore, table: Table) -> None:
         "no digest binds its content, so nobody can verify it": any(
             c.bound_by == "nothing" for c in contents
         ),
-        "its record names no columns": not all(each.columns for each in contents),
+        "its record names no columns": not all(content.columns for content in contents),
     }
-    for problem in (said for said, holds in problems.items() if holds):
+    for problem in (words for words, holds in problems.items() if holds):
         raise Refused("table_unusable", f"{name} cannot be queried: {problem}")
 
 
@@ -206,7 +208,7 @@ def assets_named(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[lis
         default = 0
         while default < len(parts) - 1 and parts[default].lower() in ("memory", "main"):
             default += 1
-        whole, short = (asset_id(agent.core, "/".join(each)) for each in (parts, parts[default:]))
+        whole, short = (asset_id(agent.core, "/".join(path)) for path in (parts, parts[default:]))
         is_there = agent.reads(whole) and bool(partitions_of(agent, whole))
         yield parts, whole if is_there else folded().get(whole.lower()) or folded().get(short.lower(), short)
 
@@ -237,12 +239,12 @@ def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm
         ticket=request.tickets,
         context=context,
         together=True,
-        sources=SourcesForm([{name: each.hex() for name, each in files.items()}]) if files else None,
+        sources=SourcesForm([{name: digest.hex() for name, digest in files.items()}]) if files else None,
     )
 
 
-def _making(step: StepForm, outputs: list[OutputForm]) -> StepForm:
-    sources = step.sources and replace(step.sources, assets={each.asset: [0] for each in outputs})
+def _with_outputs(step: StepForm, outputs: list[OutputForm]) -> StepForm:
+    sources = step.sources and replace(step.sources, assets={output.asset: [0] for output in outputs})
     return replace(step, outputs=outputs, sources=sources)
 
 
@@ -262,14 +264,14 @@ def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepFo
         )
         for table in tables
     ]
-    return _making(step, outputs)
+    return _with_outputs(step, outputs)
 
 
 def result_step(step: StepForm, asset: str, notes: Sequence[ColumnNoteForm] | None) -> StepForm:
     """The step that makes an asset of a result. `notes` has each column with its sources, if they are known."""
     columns = [note.name for note in notes] if notes is not None else None
     output = OutputForm(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
-    return _making(replace(step, step="make"), [output])
+    return _with_outputs(replace(step, step="make"), [output])
 
 
 def asset_to_make(agent: Agent, name: str) -> str:
@@ -290,8 +292,8 @@ def asset_to_make(agent: Agent, name: str) -> str:
         raise Refused(
             "asset_wrong", f"you may not make {name!r:.80}", 403, "`assets` lists what you may make"
         )
-    made = versions_of(agent, asset)
-    for holder, version in made.records() if made is not None else ():
+    table = versions_of(agent, asset)
+    for holder, version in table.records() if table is not None else ():
         intent = holder.holdings.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
             raise Refused("asset_wrong", f"another program makes {name}", 409, "choose another name")

@@ -63,18 +63,20 @@ def because(answer: StepAnswer | ExplainAnswer) -> list[AgentReason]:
     terms = [*answer.causes, *(term for output in answer.outputs for term in output.obligations)]
     if answer.outcome == "ungoverned":
         terms = [TermForm("ungoverned", message="no policy decides on this, or it is in audit mode")]
-    return [AgentReason(*each) for each in dict.fromkeys((term.code, term.in_words()) for term in terms)]
+    return [AgentReason(*pair) for pair in dict.fromkeys((term.code, term.in_words()) for term in terms)]
 
 
 def needs(agent: Agent, answer: StepAnswer | ExplainAnswer, assets: Sequence[str]) -> list[AgentReason]:
     """The things that are missing for some outputs, each with those who can give it."""
-    found = [AgentReason(each.code, each.in_words(), _who(agent, each, assets)) for each in answer.needs]
-    return found + (
+    reasons = [
+        AgentReason(need.code, need.in_words(), _who_can_give(agent, need, assets)) for need in answer.needs
+    ]
+    return reasons + (
         [AgentReason("no_quorum", "the votes of members that are offline")] * (answer.outcome == "held")
     )
 
 
-def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
+def _who_can_give(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
     if need.code == "approval":
         wanted, own = str(need.parameters.get("class")), {link.subject for link in agent.links()}
         people = {
@@ -101,9 +103,9 @@ def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
 def table_shown(agent: Agent, table: Table, answer: ExplainAnswer, extract: str) -> AgentTable:
     """A table with the columns that the agent would get, at once or when the missing things have come."""
     outputs = (*answer.outputs, *(output for lift in answer.lifted for output in lift))
-    columns = next((each.columns for each in outputs if source_of(each.asset) == table.asset), list[str]())
-    core, made = table.newest()
-    states = [state for _, each in table.records() if (state := each.header.governance) is not None]
+    columns = next((out.columns for out in outputs if source_of(out.asset) == table.asset), list[str]())
+    core, newest = table.newest()
+    states = [state for _, record in table.records() if (state := record.header.governance) is not None]
     return AgentTable(
         asset=named_here(core, table.asset),
         table=sql_name(core, table.asset),
@@ -111,14 +113,16 @@ def table_shown(agent: Agent, table: Table, answer: ExplainAnswer, extract: str)
         columns=[AgentColumn(name, classes=classes) for name, classes in table.classes_of(columns).items()],
         classes=sorted({name for state in states for name in state.data_classes}),
         owners=sorted({name for state in states for name in state.owners}),
-        made_at=date_of(made.header.at),
-        age_s=max(0, core.clock.now() - made.header.at),
+        made_at=date_of(newest.header.at),
+        age_s=max(0, core.clock.now() - newest.header.at),
         needs=needs(agent, answer, [extract]),
     )
 
 
 def with_types(table: AgentTable, types: Mapping[str, str]) -> AgentTable:
-    return replace(table, columns=[replace(each, type=types.get(each.name, "")) for each in table.columns])
+    return replace(
+        table, columns=[replace(column, type=types.get(column.name, "")) for column in table.columns]
+    )
 
 
 def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
@@ -141,47 +145,49 @@ def newest_of(agent: Agent, name: str) -> tuple[CoalitionCore, bytes]:
 
 def why_made(core: CoalitionCore, version: bytes) -> WhyAnswer:
     """The votes under which a version was made, as far as they are held here."""
-    made = core.holdings.get(version, Actuation)
-    permitted = read_version(made.body, core.holdings.get) if made is not None else None
-    if made is None or permitted is None:
+    record = core.holdings.get(version, Actuation)
+    permitted = read_version(record.body, core.holdings.get) if record is not None else None
+    if record is None or permitted is None:
         return WhyAnswer(message="the records of the decision have not arrived at this node")
     intent, outcomes = permitted.intent, permitted.outcomes(core.holdings.get)
     causes = causes_shown(core, causes_in(outcomes.values()))
     return WhyAnswer(
         outcome="execute" if permitted.claim.mode is Mode.EXECUTE else "restrict",
-        message=f"made at {date_of(made.header.at)} by {intent.requester}, for {intent.purpose}",
-        because=[AgentReason(each.code, each.in_words()) for each in causes],
+        message=f"made at {date_of(record.header.at)} by {intent.requester}, for {intent.purpose}",
+        because=[AgentReason(cause.code, cause.in_words()) for cause in causes],
         votes={member: str(outcome.mode) for member, outcome in outcomes.items()},
     )
 
 
 def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnswer:
     """The assets behind a version that an agent may read or make. The others are neither named nor counted."""
-    found = ancestry.lineage(core, version)
-    rows = [row for row in found["actuations"] if _is_told(agent, row["asset"], row["actuation"])]
+    lineage = ancestry.lineage(core, version)
+    rows = [row for row in lineage["actuations"] if _may_know_version(agent, row["asset"], row["actuation"])]
     names = {row["actuation"]: named_here(core, row["asset"]) for row in rows}
     origins: dict[str, AgentOrigin] = {}
-    for row in sorted(rows, key=lambda row: (row["actuation"] != found["target"], -row["made_at"])):
+    for row in sorted(rows, key=lambda row: (row["actuation"] != lineage["target"], -row["made_at"])):
         name, state = names[row["actuation"]], row.get("governance")
         if name not in origins and state is not None:
             by = row.get("requester", row["member"])
             facts = (state["purpose"], state["data_classes"], state["owners"])
-            crossed = (each for crossing in row.get("crossings", ()) for each in crossing["actuations"])
+            crossed = (source for crossing in row.get("crossings", ()) for source in crossing["actuations"])
             inputs = _named((*row["inputs"], *crossed), names)
             origins[name] = AgentOrigin(name, date_of(row["made_at"]), by, *facts, inputs)
-    said: list[str] = []
-    if len(origins) > ASSETS_MAX or not found["complete"]:
-        said.append("the lineage goes on: ask for one of the last assets")
-    if len(rows) < len(found["actuations"]):
-        said.append("assets outside of your delegation are left out")
-    return LineageAnswer(assets=list(origins.values())[:ASSETS_MAX], cut=bool(said), message="; ".join(said))
+    notes: list[str] = []
+    if len(origins) > ASSETS_MAX or not lineage["complete"]:
+        notes.append("the lineage goes on: ask for one of the last assets")
+    if len(rows) < len(lineage["actuations"]):
+        notes.append("assets outside of your delegation are left out")
+    return LineageAnswer(
+        assets=list(origins.values())[:ASSETS_MAX], cut=bool(notes), message="; ".join(notes)
+    )
 
 
-def _is_told(agent: Agent, asset: str, version: str) -> bool:
+def _may_know_version(agent: Agent, asset: str, version: str) -> bool:
     """Whether a version is recorded in a coalition in which an agent may know its asset."""
-    made = bytes.fromhex(version)
-    holder = agent.core.coalitions.holder(made, agent.core)
-    record = holder.holdings.get(made, Actuation)
+    version_id = bytes.fromhex(version)
+    holder = agent.core.coalitions.holder(version_id, agent.core)
+    record = holder.holdings.get(version_id, Actuation)
     twins = agent.core.coalitions.twins(holder, record) if record is not None else ()
     return any(agent.may_know(core, asset) for core in (holder, *(core for core, _ in twins)))
 
@@ -189,20 +195,20 @@ def _is_told(agent: Agent, asset: str, version: str) -> bool:
 def result_of(agent: Agent, done: Done, tables: Sequence[Table], asset: str) -> ResultAnswer:
     """The answer to a query over some tables, or to a `make` of `asset`."""
     rows = [[Cell(**value) if isinstance(value, dict) else value for value in row] for row in done.rows]  # pyright: ignore[reportUnknownArgumentType]
-    said = [f"The answer is cut: {done.cut}."] if done.cut else []
+    notes = [f"The answer is cut: {done.cut}."] if done.cut else []
     if done.cut.endswith(f" {BYTES_USUAL} bytes"):
-        said.append(f"Select less, or set `rows` above {ROWS_USUAL} for up to {BYTES_MAX} bytes.")
-    said += filter(None, [done.message])
+        notes.append(f"Select less, or set `rows` above {ROWS_USUAL} for up to {BYTES_MAX} bytes.")
+    notes += filter(None, [done.message])
     # No request of the protocol lists the partitions of a partner.
-    said += [
-        f"{sql_name(agent.core, each.asset)} has only the partitions that your node knows. Its writer may have more."
-        for each in tables
-        if "" not in each.versions and member_of(each.asset) != agent.first.member
+    notes += [
+        f"{sql_name(agent.core, table.asset)} has only the partitions that your node knows. Its writer may have more."
+        for table in tables
+        if "" not in table.versions and member_of(table.asset) != agent.first.member
     ]
     if any(isinstance(value, Cell) for row in rows for value in row):
-        said.append(_NOTICE)
+        notes.append(_NOTICE)
     return ResultAnswer(
-        message=" ".join(said),
+        message=" ".join(notes),
         columns=_columns_made(agent, done, asset) if asset else _columns_read(done, tables),
         rows=rows,
         cut=bool(done.cut),
@@ -216,23 +222,25 @@ def _columns_made(agent: Agent, done: Done, asset: str) -> list[AgentColumn]:
     """The columns of a version, with the classes that its record gives them."""
     version = bytes.fromhex(done.version)
     core = agent.core.coalitions.holder(version, agent.core)
-    made, names = core.holdings.get(version, Actuation), [name for name, _ in done.columns]
-    classes = Table(asset, {"": Version({core: made})}).classes_of(names) if made is not None else {}
+    record, names = core.holdings.get(version, Actuation), [name for name, _ in done.columns]
+    classes = Table(asset, {"": Version({core: record})}).classes_of(names) if record is not None else {}
     return [AgentColumn(name, kind, classes.get(name, [])) for name, kind in done.columns]
 
 
 def _columns_read(done: Done, tables: Sequence[Table]) -> list[AgentColumn]:
     """The columns of a result, each with the classes of the columns that it may be computed from."""
     classes = [table.classes_of(table.columns()) for table in tables]
-    folded = [(name.casefold(), some) for each in classes for name, some in each.items()]
+    folded = [(name.casefold(), labels) for by_name in classes for name, labels in by_name.items()]
     shown: list[AgentColumn] = []
     for (name, kind), note in zip(done.columns, done.notes, strict=False):
-        read = {each.casefold() for each in note.sources}
+        read = {source.casefold() for source in note.sources}
         shown.append(
-            AgentColumn(name, kind, sorted({c for each, some in folded if each in read for c in some}))
+            AgentColumn(
+                name, kind, sorted({c for column, labels in folded if column in read for c in labels})
+            )
         )
     return shown
 
 
 def _named(ids: Iterable[str], names: dict[str, str]) -> list[str]:
-    return sorted({names[each] for each in ids if each in names})
+    return sorted({names[version] for version in ids if version in names})

@@ -73,10 +73,10 @@ def clear(request: Request[U]) -> Cleared[U]:
     return Cleared(request, _SEAL)
 
 
-def why_not_read(core: CoalitionCore, made: VersionRecord) -> list[TermForm]:
+def why_not_read(core: CoalitionCore, version: VersionRecord) -> list[TermForm]:
     """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
     try:
-        causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, made)]))]
+        causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, version)]))]
     except Refused:
         return []
     return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
@@ -102,4 +102,4 @@ def why_not_begun(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[st
         unmet = list(unmet_by(Request("start", core, permits=[HeldPermit(core, intent, permit)])))
     except Refused:
         return set()
-    return {one.cause.code for one in unmet if one.remedy is Remedy.NEW_DECISION}
+    return {condition.cause.code for condition in unmet if condition.remedy is Remedy.NEW_DECISION}

@@ -37,10 +37,10 @@ def copy_request(
     return Request("copy", core, [(core, made)], receiver=receiver, in_clear=in_clear)
 
 
-def _ending(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
+def _final_obstacle(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
     """The condition for which a version will never be copied. A decline comes first."""
-    endings = (one for one in unmet if one.remedy is Remedy.NEW_VERSION)
-    return min(endings, key=lambda one: one.cause.code != "copy_declined", default=None)
+    endings = (condition for condition in unmet if condition.remedy is Remedy.NEW_VERSION)
+    return min(endings, key=lambda condition: condition.cause.code != "copy_declined", default=None)
 
 
 def reason_of(unmet: UnmetCondition) -> str:
@@ -60,15 +60,17 @@ def copy_causes(
     request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, has_copy: bool = False
 ) -> list[TermForm]:
     """The causes that people have to mend first. Nobody is asked to approve a version that will never leave."""
-    ((_, made),) = request.versions
-    if (ending := _ending(unmet)) is not None:
+    ((_, version),) = request.versions
+    if (ending := _final_obstacle(unmet)) is not None:
         state, reason = _state_after(ending), reason_of(ending)
-        ended = copy_ended(made.body, request.receiver, state, reason, is_result=bool(request.results))
+        ended = copy_ended(version.body, request.receiver, state, reason, is_result=bool(request.results))
         return [replace(ended, message=reason) if has_copy else ended]
-    first = (one for one in unmet if one.remedy is unmet[0].remedy)
+    first = (condition for condition in unmet if condition.remedy is unmet[0].remedy)
     causes = (
-        replace(one.cause, message=f"{one.cause.message}; {one.hint}") if one.hint else one.cause
-        for one in first
+        replace(condition.cause, message=f"{condition.cause.message}; {condition.hint}")
+        if condition.hint
+        else condition.cause
+        for condition in first
     )
     return list({cause.message: cause for cause in causes}.values())
 
@@ -102,13 +104,13 @@ def all_results(core: CoalitionCore) -> Iterator[Result]:
 def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
     """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
     lasts: dict[str, VersionRecord | None] = {}
-    for made in islice(versions_in(core, head), WAITING_MAX):
-        for to in recipients_waited_for(core.holdings, made):
-            if to not in lasts and (last := lasts.setdefault(to, last_copied(core, made, to))) is not None:
+    for version in islice(versions_in(core, head), WAITING_MAX):
+        for to in recipients_waited_for(core.holdings, version):
+            if to not in lasts and (last := lasts.setdefault(to, last_copied(core, version, to))) is not None:
                 yield Result(last, to, "copied", ReleaseNeeds(), last_approved=last)
-            if (last := lasts[to]) is None or last.body.generation < made.body.generation:
-                yield _uncopied(core, made, to, last)
-        if lasts and all(last and last.body.generation >= made.body.generation for last in lasts.values()):
+            if (last := lasts[to]) is None or last.body.generation < version.body.generation:
+                yield _uncopied(core, version, to, last)
+        if lasts and all(last and last.body.generation >= version.body.generation for last in lasts.values()):
             return
 
 
@@ -132,25 +134,25 @@ def result_of(core: CoalitionCore, made: VersionRecord, to: str) -> Result:
     return _uncopied(core, made, to, last)
 
 
-def _uncopied(core: CoalitionCore, made: VersionRecord, to: str, last: VersionRecord | None) -> Result:
-    request = copy_request(core, made, to)
+def _uncopied(core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None) -> Result:
+    request = copy_request(core, version, to)
     unmet = list(unmet_by(request))
     lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
     causes = copy_causes(request, unmet)
-    if (ending := _ending(unmet)) is not None:
-        return Result(made, to, _state_after(ending), lacks, causes, reason_of(ending), last)
-    return Result(made, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
+    if (ending := _final_obstacle(unmet)) is not None:
+        return Result(version, to, _state_after(ending), lacks, causes, reason_of(ending), last)
+    return Result(version, to, "waiting" if unmet else "approved", lacks, causes, last_approved=last)
 
 
-def look_request(core: CoalitionCore, made: VersionRecord) -> Request[Literal["look"]]:
+def look_request(core: CoalitionCore, version: VersionRecord) -> Request[Literal["look"]]:
     """The request to look at a result, for a recipient that may still get it if one may. Raises as `results_of`."""
     requests = [
-        Request("look", core, [(core, made)], receiver=result.to) for result in results_of(core, made)
+        Request("look", core, [(core, version)], receiver=result.to) for result in results_of(core, version)
     ]
     return min(requests, key=lambda request: any(unmet_by(request)))
 
 
-def why_no_look(core: CoalitionCore, made: VersionRecord) -> str:
+def why_no_look(core: CoalitionCore, version: VersionRecord) -> str:
     """The reason why nobody may see the rows of a result now; empty if an approver may."""
-    unmet = next(unmet_by(look_request(core, made)), None)
+    unmet = next(unmet_by(look_request(core, version)), None)
     return "" if unmet is None else reason_of(unmet)

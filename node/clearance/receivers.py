@@ -26,14 +26,14 @@ from comity.protocol.pooling.records import is_answer
 
 def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
     """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed."""
-    for core, made in request.versions:
-        asset, shared = made.body.asset, sharing(core, made, request.receiver)
+    for core, version in request.versions:
+        asset, shared = version.body.asset, sharing(core, version, request.receiver)
         if len(shared) != 1:
             yield UnmetCondition(
-                not_shared(asset, request.receiver, [one.name for one, _ in shared]), None, asset
+                not_shared(asset, request.receiver, [holder.name for holder, _ in shared]), None, asset
             )
         for holder, _ in core.coalitions.versions_in(
-            (made.member, asset, made.body.partition, made.body.generation)
+            (version.member, asset, version.body.partition, version.body.generation)
         ):
             if core.coalitions.has_dismissed(holder):
                 text = (
@@ -47,15 +47,15 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 def _lacked(request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]) -> Iterator[UnmetCondition]:
     """The causes for one part of what a version lacks."""
-    for core, made, reader, lacks in request.lacks:
-        for cause in copy_lacks(made.body, reader, part(lacks), _name_for(request, core, made)):
-            yield UnmetCondition(cause, core, made.body.asset)
+    for core, version, reader, lacks in request.lacks:
+        for cause in copy_lacks(version.body, reader, part(lacks), _name_for(request, core, version)):
+            yield UnmetCondition(cause, core, version.body.asset)
 
 
-def _name_for(request: Request[Use], core: CoalitionCore, made: VersionRecord) -> str:
+def _name_for(request: Request[Use], core: CoalitionCore, version: VersionRecord) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
-    shared = [one for one, _ in sharing(core, made, request.receiver)]
-    others = (holder for holder, _ in with_twins(core, made) if holder not in shared)
+    shared = [holder for holder, _ in sharing(core, version, request.receiver)]
+    others = (holder for holder, _ in with_twins(core, version) if holder not in shared)
     is_named = any(bundle.policy.releases for holder in others for bundle in holder.policies)
     return core.name if is_named else ""
 
@@ -73,9 +73,9 @@ def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
         )
 
     yield from _lacked(request, of_asset)
-    for core, made, _, lacks in request.lacks:
+    for core, version, _, lacks in request.lacks:
         for cause in approvers_waiting(core, lacks.approvals):
-            yield UnmetCondition(cause, None, made.body.asset)
+            yield UnmetCondition(cause, None, version.body.asset)
 
 
 def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -85,21 +85,23 @@ def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
 def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The owners behind a crossing into the receiver's coalition still agree to it."""
     for version in request.versions:
-        for core, made in sharing(*version, request.receiver):
-            for owner in owners_withdrawn(core, made, request.receiver):
+        for core, twin in sharing(*version, request.receiver):
+            for owner in owners_withdrawn(core, twin, request.receiver):
                 # The owner may be a member of another coalition only, so a partner is not told.
                 yield UnmetCondition(
-                    crossing_ended(made.body, request.receiver, owner), None, made.body.asset
+                    crossing_ended(twin.body, request.receiver, owner), None, twin.body.asset
                 )
 
 
 def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
     """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
-    for core, made in request.versions:
-        if not is_answer(made.body.asset):
+    for core, answer in request.versions:
+        if not is_answer(answer.body.asset):
             continue
-        if reason := _why_not_for(core, made, request.receiver) or why_outdated(core, made, request.receiver):
-            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, made.body.asset)
+        if reason := _why_not_for(core, answer, request.receiver) or why_outdated(
+            core, answer, request.receiver
+        ):
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, answer.body.asset)
 
 
 def _why_not_for(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
@@ -118,57 +120,59 @@ def _why_not_for(core: CoalitionCore, answer: VersionRecord, receiver: str) -> s
 # Results
 
 
-def _of_version(lacks: ReleaseNeeds) -> ReleaseNeeds:
+def _version_needs(lacks: ReleaseNeeds) -> ReleaseNeeds:
     unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
     return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
 
 
 def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _lacked(request, _of_version)
+    return _lacked(request, _version_needs)
 
 
 def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
-    for core, made, reader, lacks in request.lacks if request.results else ():
-        for answer, classes in answers(core.holdings, governance_in(core), made, reader, core.clock.now()):
+    for core, result, reader, lacks in request.lacks if request.results else ():
+        for answer, classes in answers(core.holdings, governance_in(core), result, reader, core.clock.now()):
             if answer.body.claim != COPY_DECLINED:
                 continue
             if set(classes).isdisjoint(lacks.each_version):
                 continue
             person = getattr(credential_of(core, answer), "subject", "")
             text = f"{person} has declined it: {named(str(answer.body.parameters.get('reason', '')))}"
-            yield UnmetCondition(TermForm("copy_declined", message=text), core, made.body.asset)
+            yield UnmetCondition(TermForm("copy_declined", message=text), core, result.body.asset)
 
 
 def result_is_current(request: Request[Use]) -> Iterator[UnmetCondition]:
     """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
-    for core, made in request.results:
-        reason = why_replaced(core, made, request.receiver) or why_outdated(core, made, request.receiver)
+    for core, result in request.results:
+        reason = why_replaced(core, result, request.receiver) or why_outdated(core, result, request.receiver)
         if reason:
-            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, made.body.asset)
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, result.body.asset)
 
 
 def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
     """The receiver got the result, under approvals that stood then and were not taken back."""
-    for core, made in request.results:
-        if not _times_copied(core, made, request.receiver):
+    for core, result in request.results:
+        if not _times_copied(core, result, request.receiver):
             text = f"this version was not copied to {request.receiver}"
-            yield UnmetCondition(TermForm("copy_not_approved", message=text), core, made.body.asset)
+            yield UnmetCondition(TermForm("copy_not_approved", message=text), core, result.body.asset)
     for lack in request.lacks if request.results else ():
-        unapproved = _of_version(lack.lacking)
+        unapproved = _version_needs(lack.lacking)
         if unapproved and not _was_approved(lack):
             for cause in copy_lacks(lack.made.body, lack.reader, unapproved):
                 yield UnmetCondition(cause, lack.core, lack.made.body.asset)
 
 
-def _times_copied(core: CoalitionCore, made: VersionRecord, receiver: str) -> list[int]:
+def _times_copied(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
     copies = (
         holder.holdings.get(released(holder.holdings, twin, receiver))
-        for holder, twin in with_twins(core, made)
+        for holder, twin in with_twins(core, version)
     )
     return [copy.header.at for copy in copies if copy is not None]
 
 
 def _was_approved(lack: MissingReleases) -> bool:
-    core, made, reader, _ = lack
-    times = _times_copied(core, made, reader)
-    return any(not _of_version(lacking(core.holdings, governance_in(core), made, reader, at)) for at in times)
+    core, result, reader, _ = lack
+    times = _times_copied(core, result, reader)
+    return any(
+        not _version_needs(lacking(core.holdings, governance_in(core), result, reader, at)) for at in times
+    )

@@ -105,7 +105,7 @@ class Request(Generic[U_co]):
     def records(self) -> list[HeldVersion]:
         """The records of the versions in all of their coalitions."""
         twins = (twin for version in self.versions for twin in with_twins(*version))
-        return list({made.id: (core, made) for core, made in twins}.values())
+        return list({record.id: (core, record) for core, record in twins}.values())
 
     @cached_property
     def findings(self) -> list[tuple[HeldVersion, Finding]]:
@@ -123,9 +123,9 @@ class Request(Generic[U_co]):
 
     def _lacks_of(self, version: HeldVersion) -> Iterator[MissingReleases]:
         is_one_approval = is_result(*version, self.receiver)
-        for core, made in with_twins(*version):
-            by_reader = lacking_for(core, made, self.receiver)
+        for core, twin in with_twins(*version):
+            by_reader = lacking_for(core, twin, self.receiver)
             if is_one_approval:
                 # One approval of a version serves all readers of a shared location.
                 by_reader = {self.receiver: merged(by_reader.values())}
-            yield from (MissingReleases(core, made, reader, lacking) for reader, lacking in by_reader.items())
+            yield from (MissingReleases(core, twin, reader, lacking) for reader, lacking in by_reader.items())

@@ -34,21 +34,21 @@ def node_may_sign(request: Request[Use]) -> Iterator[UnmetCondition]:
 def coalitions_are_open(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No coalition that may have a record of a version is damaged or out."""
     try:
-        request.core.coalitions.require_open(made.body.asset for _, made in request.versions)
+        request.core.coalitions.require_open(version.body.asset for _, version in request.versions)
     except Refused as refusal:
         yield UnmetCondition.of(refusal)
 
 
 def lineage_holds(request: Request[Use]) -> Iterator[UnmetCondition]:
     """A version was promoted under a permit that a stranger can verify."""
-    for (core, made), finding in certificate_problems(request.versions):
-        yield UnmetCondition(cause_form(finding.cause), core, made.body.asset)
+    for (core, version), finding in certificate_problems(request.versions):
+        yield UnmetCondition(cause_form(finding.cause), core, version.body.asset)
 
 
 def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[UnmetCondition]:
-    for (core, made), finding in request.findings:
+    for (core, version), finding in request.findings:
         if is_meant(finding.cause.code):
-            yield UnmetCondition(cause_form(finding.cause), core, made.body.asset)
+            yield UnmetCondition(cause_form(finding.cause), core, version.body.asset)
 
 
 def is_not_out_of_date(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -66,45 +66,47 @@ def no_check_has_failed(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 def rules_withhold_no_more(request: Request[Use]) -> Iterator[UnmetCondition]:
     """Today's policies and owners' rules would not drop, replace or filter more of a version, or refuse it."""
-    for core, made in request.records:
-        if reason := why_stricter(core, made):
-            yield UnmetCondition(TermForm("copy_outdated", message=reason), core, made.body.asset)
+    for core, version in request.records:
+        if reason := why_stricter(core, version):
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), core, version.body.asset)
 
 
 def no_coalition_is_skipped(request: Request[Use]) -> Iterator[UnmetCondition]:
     """A coalition that governs an asset has a record of the version, or has no reason to hold it back."""
-    for core, made in request.versions:
-        deciding = {holder.coalition for holder, _ in with_twins(core, made)}
+    for core, version in request.versions:
+        deciding = {holder.coalition for holder, _ in with_twins(core, version)}
         for other in core.coalitions.present():
             if other.coalition in deciding:
                 continue
-            if reason := _why_needed(other, core, made):
-                yield UnmetCondition(TermForm("copy_outdated", message=reason), other, made.body.asset)
+            if reason := _why_needed(other, core, version):
+                yield UnmetCondition(TermForm("copy_outdated", message=reason), other, version.body.asset)
 
 
-def _why_needed(other: CoalitionCore, core: CoalitionCore, made: VersionRecord) -> str:
+def _why_needed(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
     """Why a version of one coalition needs the decision of another one, which has no record of it."""
-    if not governs(other, made.body.asset):
+    if not governs(other, version.body.asset):
         return ""
-    later = (restore for restore in core.restored.read() if not restore.predates(made.record))
-    if any(restore.backup <= made.header.at for restore in later):
+    later = (restore for restore in core.restored.read() if not restore.predates(version.record))
+    if any(restore.backup <= version.header.at for restore in later):
         return f"it was made after the backup, and the restore has lost its record in {other.name}"
     reason = f"{other.name} has never decided on it, and its rules would hold it back"
     if any(bundle.policy.releases for bundle in other.policies):
         return reason
-    intent = core.holdings.get(made.body.intent, Intent)
+    intent = core.holdings.get(version.body.intent, Intent)
     if intent is None:
         return reason
-    return reason if would_withhold(other.holdings, governance_in(other), made, intent) else ""
+    return reason if would_withhold(other.holdings, governance_in(other), version, intent) else ""
 
 
 def applied_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No list that has filtered a version is from before an unconfirmed restore, or from before audit mode."""
-    for core, made in request.versions:
+    for core, version in request.versions:
         try:
-            require_lists_of_version(core, (twin for _, twin in with_twins(core, made)), made.header.realm)
+            require_lists_of_version(
+                core, (twin for _, twin in with_twins(core, version)), version.header.realm
+            )
         except Refused as refusal:
-            yield UnmetCondition.of(refusal, made.body.asset)
+            yield UnmetCondition.of(refusal, version.body.asset)
 
 
 def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -112,15 +114,15 @@ def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
     restore = request.core.restored.unconfirmed()
     if restore is None:
         return
-    for core, made in request.records:
-        if core.is_alone and not restore.predates(made.record):
+    for core, version in request.records:
+        if core.is_alone and not restore.predates(version.record):
             doubt = f"{core.name} may have changed its rules since, or invalidated this version"
-            yield UnmetCondition.of(waiting(core, doubt, "materialize the asset again"), made.body.asset)
+            yield UnmetCondition.of(waiting(core, doubt, "materialize the asset again"), version.body.asset)
 
 
 def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:
-    for core, made in request.versions if request.in_clear else ():
-        if must_be_sealed(core, made):
-            asset = made.body.asset
+    for core, version in request.versions if request.in_clear else ():
+        if must_be_sealed(core, version):
+            asset = version.body.asset
             text = f"policy seals {asset}, and this version is in clear: run `comity key seal` on its store"
             yield UnmetCondition(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)

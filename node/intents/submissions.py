@@ -72,8 +72,8 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
     own = record.header.member == core.identity.member
     # Anti-entropy brings a governance record of another member to the others.
-    told = audience(core, record) if own or record.kind.log_of(record.header.outcome) != "governance" else ()
-    admission = core.publish([record], told, own=own)
+    peers = audience(core, record) if own or record.kind.log_of(record.header.outcome) != "governance" else ()
+    admission = core.publish([record], peers, own=own)
     if admission.rejected:
         raise Refused("record_refused", str(admission.rejected[0][1]), 422)
     if admission.parked:
@@ -84,7 +84,7 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
             "publish the credential or certificate that the record names first, or wait until it has arrived",
         )
     take_ticket(core, record)
-    return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(told)}
+    return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(peers)}
 
 
 def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:

@@ -56,27 +56,27 @@ class Standing:
 
 def standing_of(core: CoalitionCore, home: Home, question: QuestionRecord) -> Standing:
     """The state of the newest version of the answer. It is `unanswered` if a new version could help."""
-    made = next(own_versions(core, question), None)
+    answer = next(own_versions(core, question), None)
     if reason := why_not_taken(core, question):
-        return Standing("declined", reason, is_public=True, made=made)
-    if made is None:
+        return Standing("declined", reason, is_public=True, made=answer)
+    if answer is None:
         return Standing("unanswered")
-    answered = question_behind(core.holdings, made)
+    answered = question_behind(core.holdings, answer)
     if answered is not None and answered.id != question.id:
         return Standing("declined", "another question has the same short id", is_public=True)
-    kept = pool_files.figures_of(home, made.id)
-    unmet = list(unmet_by(copy_request(core, made, question.member)))
+    kept = pool_files.figures_of(home, answer.id)
+    unmet = list(unmet_by(copy_request(core, answer, question.member)))
     for condition in unmet:
         if condition.cause.code in ("copy_declined", "copy_not_released"):
-            return Standing("declined", reason_of(condition), made=made)
+            return Standing("declined", reason_of(condition), made=answer)
     for condition in unmet:
         if condition.remedy is Remedy.NEW_VERSION:
-            return Standing("unanswered", reason_of(condition), made=made)
-    if kept is None or kept.file.digest != made.body.content.digest:
-        return Standing("unanswered", "the file of the answer is lost", made=made)
+            return Standing("unanswered", reason_of(condition), made=answer)
+    if kept is None or kept.file.digest != answer.body.content.digest:
+        return Standing("unanswered", "the file of the answer is lost", made=answer)
     if unmet:
-        return Standing("waits", "; ".join(filter(None, (reason_of(unmet[0]), unmet[0].hint))), made=made)
-    return Standing("left" if is_copied(core, made, question.member) else "ready", made=made)
+        return Standing("waits", "; ".join(filter(None, (reason_of(unmet[0]), unmet[0].hint))), made=answer)
+    return Standing("left" if is_copied(core, answer, question.member) else "ready", made=answer)
 
 
 def next_move(
@@ -94,30 +94,32 @@ def next_move(
     standing, offer = standing_of(core, home, question), offers.own_offer(core, question.body.table)
     if standing.state == "declined" or offer is None:
         return standing
-    if (made := standing.made) is None:
+    if (answer := standing.made) is None:
         return _over_limit(core, question, offer) or _job(core, home, question, offer, None)
-    job = _job(core, home, question, offer, made)
+    job = _job(core, home, question, offer, answer)
     if standing.state == "unanswered":
         return job
     if conflicts or job.let_go:
         return job
-    kept = pool_files.figures_of(home, made.id)
+    kept = pool_files.figures_of(home, answer.id)
     if kept is None or kept.is_governed != job.data.is_governed:
         return job
     if kept.stamp != job.data.stamp:
         # New data replace no answer that a person judges, until it is pooled. Otherwise sites whose tables change
         # each night could never have their answers approved at the same time.
-        is_judged = bool(copy_request(core, made, question.member).results)
-        if not is_judged or pooled == made.id:
+        is_judged = bool(copy_request(core, answer, question.member).results)
+        if not is_judged or pooled == answer.id:
             return job
     if standing.state == "waits":
         # This puts the answer before the officer.
-        releasable_to(core, made.id, ReleaseForm(made.id.hex(), question.member, True, bool(made.body.seal)))
+        releasable_to(
+            core, answer.id, ReleaseForm(answer.id.hex(), question.member, True, bool(answer.body.seal))
+        )
     return standing
 
 
-def _has_data(home: Home, made: VersionRecord, stamp: str) -> bool:
-    kept = pool_files.figures_of(home, made.id)
+def _has_data(home: Home, answer: VersionRecord, stamp: str) -> bool:
+    kept = pool_files.figures_of(home, answer.id)
     return kept is not None and kept.stamp == stamp
 
 
@@ -131,7 +133,7 @@ def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecor
     if len(of_table) <= limit:
         return None
     answers = filter(None, (next(own_versions(core, earlier), None) for earlier in of_table))
-    if sum(made.header.at >= today for made in answers) < limit:
+    if sum(answer.header.at >= today for answer in answers) < limit:
         return None
     reason = f"its limit of questions for each day is {limit}: ask again after midnight UTC"
     return Standing("waits", reason, is_public=True)
@@ -182,7 +184,7 @@ def _answered_sql(core: CoalitionCore, table: str) -> list[str]:
 
 def versions_left(core: CoalitionCore, question: QuestionRecord) -> list[VersionRecord]:
     """The versions of the answer that the asker has got, the newest first."""
-    return [made for made in own_versions(core, question) if is_copied(core, made, question.member)]
+    return [answer for answer in own_versions(core, question) if is_copied(core, answer, question.member)]
 
 
 def handed_over(

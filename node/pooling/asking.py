@@ -127,7 +127,7 @@ async def collect(service: Service, site: Site, question: QuestionRecord, form: 
         return SiteAnswer("waits", await service.call(_usual_wait, core, question, form.site))
     if reply.state != "answered":
         return SiteAnswer(reply.state, visible(reply.reason))
-    return await service.call(_taken, core, question, form, reply)
+    return await service.call(_admit_answer, core, question, form, reply)
 
 
 def _usual_wait(core: CoalitionCore, question: QuestionRecord, site: str) -> str:
@@ -153,20 +153,20 @@ def _request(core: CoalitionCore, question: QuestionRecord, form: CollectForm) -
     return AskAnswerFrame(
         question.id,
         tuple(record.record.encoded() for record in records),
-        pooled=next((made.id for made in read if made.member == form.site), None),
+        pooled=next((answer.id for answer in read if answer.member == form.site), None),
         again=bool(form.intent),
     )
 
 
-def _taken(
+def _admit_answer(
     core: CoalitionCore, question: QuestionRecord, form: CollectForm, reply: AnswerFrame
 ) -> SiteAnswer:
     asset = asset_of(form.site, ANSWERS, question.body.table, core.coalition, question.id)
     try:
-        made = core.holdings.get(admit_sidecar(core, base64.b64encode(reply.sidecar).decode()), Actuation)
+        answer = core.holdings.get(admit_sidecar(core, base64.b64encode(reply.sidecar).decode()), Actuation)
     except DecodeError:
-        made = None
-    if made is None or made.body.asset != asset:
+        answer = None
+    if answer is None or answer.body.asset != asset:
         return SiteAnswer("declined", "its answer came without its record")
     if not form.intent:
         return SiteAnswer("answered", asset=asset)
@@ -174,9 +174,9 @@ def _taken(
     if decisions.answer(core, intent).outcome not in PERMITTED:
         raise Refused("not_permitted", "the intent has no permit")
     permits = permits_of(core, intent)
-    if not any(made.id in held.intent.body.inputs() for held in permits):
+    if not any(answer.id in held.intent.body.inputs() for held in permits):
         return SiteAnswer("waits", "the permit names another version of its answer")
-    clear(Request("extract", core, [(core, made)], permits))
+    clear(Request("extract", core, [(core, answer)], permits))
     return SiteAnswer("answered", asset=asset, file=reply.file)
 
 
@@ -184,15 +184,15 @@ def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[Coal
     """Keep the file of pooled figures. Returns their record in the question's coalition."""
     version = id_in_form(form.version, "version")
     core = core.coalitions.holder(version, core)
-    for holder, made in with_twins(core, held_version(core, version)):
-        question = question_behind(holder.holdings, made)
-        if question is None or made.body.asset != own_asset(holder, question, POOLED):
+    for holder, twin in with_twins(core, held_version(core, version)):
+        question = question_behind(holder.holdings, twin)
+        if question is None or twin.body.asset != own_asset(holder, question, POOLED):
             continue
         if form.file is not None:
-            if (form.file.digest, form.file.is_sealed) != (made.body.content.digest, bool(made.body.seal)):
+            if (form.file.digest, form.file.is_sealed) != (twin.body.content.digest, bool(twin.body.seal)):
                 raise Refused("form_invalid", "file: it is not the one that the version names", 422)
-            pool_files.keep_figures(home, made.id, pool_files.Kept(form.file))
-        return holder, made
+            pool_files.keep_figures(home, twin.id, pool_files.Kept(form.file))
+        return holder, twin
     raise Refused("not_found", "this version has no figures that this organization has pooled", 404)
 
 

@@ -135,8 +135,8 @@ def question_entry(core: CoalitionCore, question: QuestionRecord) -> QuestionEnt
 def _with_answer(
     core: CoalitionCore, home: Home, question: QuestionRecord, entry: QuestionEntry, failure: Standing | None
 ) -> QuestionEntry:
-    left = [made.id.hex() for made in answers.versions_left(core, question)]
-    newest = next((made.id.hex() for made in own_versions(core, question)), "")
+    left = [answer.id.hex() for answer in answers.versions_left(core, question)]
+    newest = next((answer.id.hex() for answer in own_versions(core, question)), "")
     standing = failure or (Standing("left") if newest in left else answers.standing_of(core, home, question))
     asset = own_asset(core, question, ANSWERS)
     return replace(
@@ -151,14 +151,14 @@ def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
         Refused: there are none, or they are invalidated or out of date.
     """
     core = core.coalitions.holder(version, core)
-    made = held_version(core, version)
-    if is_answer(made.body.asset) and not recipients(core.holdings, made):
+    record = held_version(core, version)
+    if is_answer(record.body.asset) and not recipients(core.holdings, record):
         raise Refused(
             "look_refused",
             "this answer has not left, so only its officer sees it",
             hint="comity release show",
         )
-    cleared = clear(Request("check", core, [(core, made)]))
+    cleared = clear(Request("check", core, [(core, record)]))
     return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))
 
 

@@ -150,7 +150,7 @@ class Site:
                 standing = await service.call(answers.standing_of, core, self.home, question)
                 is_remembered = standing.state == "left"
             else:
-                if (worked := await self._worked(service, question, request.pooled)) is None:
+                if (worked := await self._await_work(service, question, request.pooled)) is None:
                     return AnswerFrame("working")
                 standing, is_remembered = worked, worked.state in ("ready", "left")
             if standing.made is None or not is_remembered:
@@ -159,7 +159,7 @@ class Site:
         except Refused:
             return AnswerFrame("waits")
 
-    async def _worked(
+    async def _await_work(
         self, service: Service, question: QuestionRecord, pooled: bytes | None
     ) -> Standing | None:
         """The outcome of `_advance`; None if it takes longer. The work goes on if the asker stops waiting."""
@@ -192,7 +192,7 @@ class Site:
         """Make the answer if a version is due. If it `leaves`, a `ready` answer is checked again, and remembered."""
         async with self._turn:
             try:
-                standing = await self._tried(service, question, pooled, leaves=leaves)
+                standing = await self._make_until_settled(service, question, pooled, leaves=leaves)
             except (Refused, ConfigError) as exc:
                 standing = Standing("waits", ": ".join(filter(None, (str(exc), getattr(exc, "hint", "")))))
         before = self.failures.pop(question.id, None)
@@ -203,7 +203,7 @@ class Site:
                 log.warning("question_unanswered", question=question.id.hex(), state=standing.state)
         return standing
 
-    async def _tried(
+    async def _make_until_settled(
         self, service: Service, question: QuestionRecord, pooled: bytes | None, *, leaves: bool
     ) -> Standing:
         core, conflicts, tries = service.core, False, 0
@@ -214,7 +214,7 @@ class Site:
             if isinstance(move, Standing):
                 if move.made is None or move.state != "ready":
                     return move
-                if not leaves or await self._remembered(service, question, move.made):
+                if not leaves or await self._add_to_memory(service, question, move.made):
                     return move
                 conflicts = True
                 continue
@@ -232,20 +232,22 @@ class Site:
             if done.code == "question_refused":
                 return Standing("declined", done.message, is_public=True)
             return Standing("declined" if done.code == "offer_refused" else "waits", failure_of(done))
-        made = await service.call(lambda: next(own_versions(service.core, question)))
+        answer = await service.call(lambda: next(own_versions(service.core, question)))
         kept = pool_files.Kept(
             done.file, job.data.stamp, done.lacks_memory, done.withheld, job.data.is_governed
         )
-        await trio.to_thread.run_sync(pool_files.keep_figures, self.home, made.id, kept)
+        await trio.to_thread.run_sync(pool_files.keep_figures, self.home, answer.id, kept)
         return None
 
-    async def _remembered(self, service: Service, question: QuestionRecord, made: VersionRecord) -> bool:
+    async def _add_to_memory(self, service: Service, question: QuestionRecord, answer: VersionRecord) -> bool:
         offer = await service.call(offers.own_offer, service.core, question.body.table)
-        kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, made.id)
+        kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, answer.id)
         if offer is None or kept is None:
             return False
         data = await service.call(offers.data_behind, service.core, self.home, offer)
-        done = await self._runners.do(POOL, Remember(data, made.body.content.digest.hex(), kept.lacks_memory))
+        done = await self._runners.do(
+            POOL, Remember(data, answer.body.content.digest.hex(), kept.lacks_memory)
+        )
         if done.code not in ("", "copy_outdated"):
             raise offers.refused(failure_of(done))
         return not done.code

@@ -96,9 +96,9 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
     parts = drafts_of(forms, defaults)
     if form.follows:
         note_second(core, form, parts)
-    filed = _filed(continued(core, form, defaults, parts))
+    filed = _file_linked(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(step_answers.tracked_intent(*each).is_waiting() for each in filed):
+    if not any(step_answers.tracked_intent(*linked).is_waiting() for linked in filed):
         for coalition, intent in filed:
             filing.ask_if_lapsed(coalition, intent, form.context)
     return answer(*filed[0])
@@ -113,8 +113,10 @@ def _require_member(core: CoalitionCore) -> None:
 
 def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
-    read = {} if form.outputs else {each: _governed_names(each, form) for each in core.coalitions.present()}
-    first = next((each for each, names in read.items() if names), None)
+    read = (
+        {} if form.outputs else {other: _governed_names(other, form) for other in core.coalitions.present()}
+    )
+    first = next((other for other, names in read.items() if names), None)
     if first is None:
         return step_answers.UNGOVERNED
     realm = realm_foreseen(first, form.credential, form.ticket)
@@ -134,7 +136,7 @@ def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Default
             yield from judged_class.outcome.obligations
 
 
-def _filed(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
+def _file_linked(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
     known = [(part, filing.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
@@ -146,10 +148,10 @@ def _filed(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
 
 def withdraw_undecided(linked: LinkedIntents) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
-    for coalition, i in linked:
-        tracked = coalition.requester.tracked(i)
+    for coalition, intent in linked:
+        tracked = coalition.requester.tracked(intent)
         if tracked is not None and tracked.standing in UNDECIDED:
-            filing.withdraw(coalition, i)
+            filing.withdraw(coalition, intent)
 
 
 def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
@@ -158,16 +160,19 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     Raises:
         Refused: this node has no such intent.
     """
-    tracked_intents = [(each, step_answers.tracked_intent(each, own)) for each, own in together(core, intent)]
+    tracked_intents = [
+        (holder, step_answers.tracked_intent(holder, intent_id))
+        for holder, intent_id in together(core, intent)
+    ]
     with_assets = by_asset or len(tracked_intents) > 1
     decided = [
         joint_decision.CoalitionAnswer(
-            each, tracked, step_answers.answer(each, tracked.intent.id, by_asset=with_assets)
+            holder, tracked, step_answers.answer(holder, tracked.intent.id, by_asset=with_assets)
         )
-        for each, tracked in tracked_intents
+        for holder, tracked in tracked_intents
     ]
     # One answer is its own meet.
-    met = decided[0].answer if len(decided) == 1 else _carried_out(decided, by_asset=by_asset)
+    met = decided[0].answer if len(decided) == 1 else _apply_meet(decided, by_asset=by_asset)
     met = replace(met, governed_inputs=_inputs_verified(decided))
     return _with_sealed(met, decided) if met.outcome in step_answers.PERMITTED else met
 
@@ -179,36 +184,36 @@ def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.CoalitionAnsw
         intent, permit = decision.tracked.intent, decision.tracked.standing_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
-            outputs.update(one.group.asset for one in sealed_outputs(decision.core, intent.body, permit.body))
+            outputs.update(out.group.asset for out in sealed_outputs(decision.core, intent.body, permit.body))
             read = inputs_permitted(decision.core, intent, permitted_classes(intent.body, permit.body.claims))
-            inputs.update(made.body.asset for holder, made in read if is_sealed(holder, made))
+            inputs.update(version.body.asset for holder, version in read if is_sealed(holder, version))
     return replace(
         met, sealed=sorted(outputs), sealed_inputs=sorted(inputs), salted=sorted(salted_outputs(step))
     )
 
 
-def _carried_out(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
+def _apply_meet(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
-        withdraw_undecided([(each.core, each.tracked.intent.id) for each in decided])
+        withdraw_undecided([(part.core, part.tracked.intent.id) for part in decided])
     if met.outcome not in step_answers.PERMITTED:
         return met
     for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
         decision.core.request(PermitNarrowed(decision.tracked.intent.id, claims))
-    permits = [each.tracked.permit for each in decided if each.tracked.permit is not None]
+    permits = [part.tracked.permit for part in decided if part.tracked.permit is not None]
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
 def _inputs_verified(decided: Sequence[joint_decision.CoalitionAnswer]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
-    named, crossed, made = set[str](), set[str](), set[str]()
+    named, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in decided:
         intent = decision.tracked.intent
         named.update(decision.answer.governed_inputs or ())
         crossed.update(slot[1] for slots in crossed_by(decision.core, intent.id).values() for slot in slots)
-        made.update(group.asset for group in intent.body.classes)
-    return sorted(named | (crossed - made))
+        outputs.update(group.asset for group in intent.body.classes)
+    return sorted(named | (crossed - outputs))
 
 
 def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
@@ -217,15 +222,15 @@ def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
     Raises:
         Refused: `governance_missing`: a coalition of the step is not open, so it could not record the work.
     """
-    having: list[tuple[CoalitionCore, bytes]] = []
-    for coalition, own in linked:
-        asked = coalition.holdings.get(own, Intent)
+    deciders: list[tuple[CoalitionCore, bytes]] = []
+    for coalition, intent in linked:
+        asked = coalition.holdings.get(intent, Intent)
         if asked is None and len(linked) > 1:
             message = "a coalition that decides on this step is not open, or does not have its intent"
             raise Refused("governance_missing", message, 503, "comity node doctor")
         if asked is not None and any(group.asset == asset for group in asked.body.classes):
-            having.append((coalition, own))
-    return having or linked[:1]
+            deciders.append((coalition, intent))
+    return deciders or linked[:1]
 
 
 def require_permitted(linked: LinkedIntents, place: Place) -> None:

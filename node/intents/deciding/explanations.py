@@ -113,21 +113,21 @@ def explain_step(
     form = as_read = with_lists(core, form)
     cores = core.coalitions.with_copy(core)
     for coalition in cores:
-        as_read = _as_read(coalition, as_read)
+        as_read = _with_input_partitions(coalition, as_read)
     try:
         forms = shares(cores, as_read, defaults)
     except Refused as exc:
         if exc.code not in _WAITING:
             raise
         return _waiting(exc)
-    said = _met(forms, [explained(each, share) for each, share in forms.items()])
+    answer = _joint_explanation(forms, [explained(decider, share) for decider, share in forms.items()])
     # A trial of a draft says what its rules would decide.
-    if said.outcome in PERMITTED and core in core.coalitions:
+    if answer.outcome in PERMITTED and core in core.coalitions:
         try:
-            require_lists_of_step(core, form, (term for each in said.outputs for term in each.obligations))
+            require_lists_of_step(core, form, (term for out in answer.outputs for term in out.obligations))
         except Refused as exc:
             return _waiting(exc)
-    return said
+    return answer
 
 
 def perhaps_read(form: StepForm) -> StepForm:
@@ -137,17 +137,17 @@ def perhaps_read(form: StepForm) -> StepForm:
     """
     partitions = sorted({output.partition for output in form.outputs if output.partition})
     unsaid = [entry for entry in form.inputs if not entry.partition and not entry.sidecar]
-    more = [replace(entry, partition=each) for entry in unsaid for each in partitions]
+    more = [replace(entry, partition=partition) for entry in unsaid for partition in partitions]
     return replace(form, inputs=[*form.inputs, *more])
 
 
-def _as_read(core: CoalitionCore, form: StepForm) -> StepForm:
+def _with_input_partitions(core: CoalitionCore, form: StepForm) -> StepForm:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
     here, or else all partitions.
     """
-    made = {output.partition for output in form.outputs}
+    written = {output.partition for output in form.outputs}
     realm = realm_foreseen(core, form.credential, form.ticket)
     inputs: list[InputForm] = []
     for entry in form.inputs:
@@ -156,8 +156,8 @@ def _as_read(core: CoalitionCore, form: StepForm) -> StepForm:
         if entry.partition or entry.sidecar or not known or "" in known:
             inputs.append(entry)
             continue
-        same = [each for each in known if each in made]
-        inputs += [replace(entry, partition=each) for each in same or known]
+        same = [partition for partition in known if partition in written]
+        inputs += [replace(entry, partition=partition) for partition in same or known]
     return replace(form, inputs=inputs)
 
 
@@ -204,10 +204,10 @@ def not_made(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
     """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
     slots = [(entry.asset, entry.partition) for entry in form.inputs]
     realm = realm_foreseen(core, form.credential, form.ticket)
-    found: dict[str, list[str]] = {}
+    missing: dict[str, list[str]] = {}
     for asset, partition in missing_inputs(core, slots, realm, columns_made(core, form.outputs)):
-        found.setdefault(asset, []).append(partition)
-    return found
+        missing.setdefault(asset, []).append(partition)
+    return missing
 
 
 def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceState:
@@ -240,7 +240,7 @@ def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> 
         content=Content(digest=_NOBODY, size=0, media_type=""),
         metering=Metering(authority=_NOBODY),
     )
-    made = core.identity.author.write_verified(
+    version = core.identity.author.write_verified(
         core.holdings.directory,
         body,
         core.clock.now(),
@@ -249,7 +249,7 @@ def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> 
         realm=state.realm,
         governance=state,
     )
-    return Input(made, state)
+    return Input(version, state)
 
 
 def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
@@ -261,9 +261,9 @@ def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) 
     listed = [column for rule in rules if rule is not None for column in rule.columns]
     counting = [*filter(looks_like_count, group.columns), *(c.name for c in listed if classed_as_count(c))]
     compared = compared_columns(obligations)
-    doubts = [count_doubt(each, counting, compared) for each in obligations]
-    classes = dict.fromkeys(group.columns, "") | {each.name: each.column_class for each in listed}
-    doubts += (person_doubt(each, obligations, classes) for each in obligations)
+    doubts = [count_doubt(term, counting, compared) for term in obligations]
+    classes = dict.fromkeys(group.columns, "") | {column.name: column.column_class for column in listed}
+    doubts += (person_doubt(term, obligations, classes) for term in obligations)
     return list({code: message for code, message, _ in filter(None, doubts)}.values())
 
 
@@ -282,28 +282,28 @@ def _answer(
     judgement = explanation.judgement
     if isinstance(judgement, Fault):
         return ExplainAnswer(outcome="defer", causes=[TermForm(judgement.code, message=judgement.detail)])
-    outcomes = [each.outcome for each in judgement.classes]
+    outcomes = [judged.outcome for judged in judgement.classes]
     reach = reach_of(core, judgement, reachable)
     outcome = reach.outcome or outcome_of(judgement)
-    causes = causes_shown(core, union(*(each.causes for each in outcomes)), outcome)
-    if any(need.code == VOUCHER for each in outcomes for need in each.needs):
+    causes = causes_shown(core, union(*(verdict.causes for verdict in outcomes)), outcome)
+    if any(need.code == VOUCHER for verdict in outcomes for need in verdict.needs):
         causes += map(cause_form, core.carried.causes(core, case.intent))
-    told = partial(needs_told, core, case.intent, judgements=judgement.classes)
-    needs = told(map(need_form, union(*(outcome.needs for outcome in outcomes))))
+    in_words = partial(needs_told, core, case.intent, judgements=judgement.classes)
+    needs = in_words(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(
         outcome=outcome,
         outputs=with_ended(core, _permitted(case, judgement), case.intent.body.classes, {}),
         causes=[*causes, *reach.causes],
         needs=[*needs, *reach.needs],
-        lifts=[told(map(need_form, lift)) for lift in explanation.lifts],
+        lifts=[in_words(map(need_form, lift)) for lift in explanation.lifts],
         lifted=[
             _permitted(case, judge(replace(case, granted=both(case.granted, supposing(lift)))))
             for lift in explanation.lifts
         ],
         warnings=[
-            f"{group.asset}: {said}"
-            for group, each in zip(case.intent.body.classes, outcomes, strict=True)
-            for said in row_counts(case, group, each.obligations)
+            f"{group.asset}: {doubt}"
+            for group, verdict in zip(case.intent.body.classes, outcomes, strict=True)
+            for doubt in row_counts(case, group, verdict.obligations)
         ],
         weights=[
             Weighed(
@@ -323,14 +323,14 @@ def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput
     claims = [
         Claim(
             index=index,
-            mode=each.outcome.mode,
-            extent=each.outcome.extent,
-            state=each.state,
-            obligations=each.outcome.obligations,
-            live=each.live,
+            mode=judged.outcome.mode,
+            extent=judged.outcome.extent,
+            state=judged.state,
+            obligations=judged.outcome.obligations,
+            live=judged.live,
         )
-        for index, each in enumerate(classes)
-        if each.outcome.mode.rank >= Mode.RESTRICT.rank
+        for index, judged in enumerate(classes)
+        if judged.outcome.mode.rank >= Mode.RESTRICT.rank
     ]
     return claimed_outputs(case.intent.body, claims, case.governance)
 
@@ -344,7 +344,7 @@ def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str
         return ReachabilityLimits(causes=(cause,), outcome="held")
     if outcome_of(judgement) not in PERMITTED:
         return ReachabilityLimits()
-    silent = sorted({owner for each in judgement.classes for owner in each.live} - present)
+    silent = sorted({owner for judged in judgement.classes for owner in judged.live} - present)
     if not silent:
         return ReachabilityLimits()
     causes: list[TermForm] = []
@@ -358,7 +358,9 @@ def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str
     return ReachabilityLimits(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
-def _met(forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswer]) -> ExplainAnswer:
+def _joint_explanation(
+    forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswer]
+) -> ExplainAnswer:
     """The meet of the explanations of a step's shares."""
     if len(answers) <= 1:
         return answers[0] if answers else ExplainAnswer(outcome="ungoverned")
@@ -366,26 +368,26 @@ def _met(forms: Mapping[CoalitionCore, StepForm], answers: Sequence[ExplainAnswe
         frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs)
         for core, share in forms.items()
     ]
-    outputs = list(met_outputs(asked, [each.outputs for each in answers]).values())
+    outputs = list(met_outputs(asked, [part.outputs for part in answers]).values())
     # Each coalition that defers needs one of its lifts.
-    lifts = [each.lifts[0] for each in answers if each.lifts]
-    can_lift = bool(lifts) and all(each.lifts or each.outcome in PERMITTED for each in answers)
-    lifted = met_outputs(asked, [each.lifted[0] if each.lifted else each.outputs for each in answers])
+    lifts = [part.lifts[0] for part in answers if part.lifts]
+    can_lift = bool(lifts) and all(part.lifts or part.outcome in PERMITTED for part in answers)
+    lifted = met_outputs(asked, [part.lifted[0] if part.lifted else part.outputs for part in answers])
     return replace(
         answers[0],
         outcome=_outcome(
             answers, outputs, is_whole=len(outputs) == len(frozenset[tuple[str, str]]().union(*asked))
         ),
         outputs=outputs,
-        causes=distinct(cause for each in answers for cause in each.causes),
-        needs=distinct(need for each in answers for need in each.needs),
+        causes=distinct(cause for part in answers for cause in part.causes),
+        needs=distinct(need for part in answers for need in part.needs),
         lifts=[distinct(need for lift in lifts for need in lift)] if can_lift else [],
         lifted=[list(lifted.values())] if can_lift else [],
         weights=list(
-            {weighed.asset: weighed for each in reversed(answers) for weighed in each.weights}.values()
+            {weighed.asset: weighed for part in reversed(answers) for weighed in part.weights}.values()
         ),
-        inputs_supposed=sorted({name for each in answers for name in each.inputs_supposed}),
-        warnings=distinct(warning for each in answers for warning in each.warnings),
+        inputs_supposed=sorted({name for part in answers for name in part.inputs_supposed}),
+        warnings=distinct(warning for part in answers for warning in part.warnings),
     )
 
 
@@ -397,7 +399,7 @@ def _waiting(refusal: Refused, advice: str = "") -> ExplainAnswer:
 def _outcome(
     answers: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
 ) -> StepOutcome:
-    outcomes = {each.outcome for each in answers}
+    outcomes = {answer.outcome for answer in answers}
     if "held" in outcomes and "refuse" not in outcomes:
         return "held"
     if outputs:

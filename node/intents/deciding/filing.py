@@ -45,11 +45,11 @@ def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | Non
     If the context has a device, the ask follows its evidence.
     """
     if not has_device(core, context) and wants_asking(core, intent):
-        for lapsed in (intent, *_lapsed_beside(core, intent)):
+        for lapsed in (intent, *_lapsed_in_same_run(core, intent)):
             core.ask_again(lapsed)
 
 
-def _measured_again(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
+def _renew_evidence(core: CoalitionCore, intent: bytes, context: ContextForm | None) -> None:
     """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
     tracked = core.requester.tracked(intent)
     if tracked is None or context is None or has_device(core, context):
@@ -74,13 +74,13 @@ def file_step(
         known: the intent that it resumes, as `resumable` finds it.
         together_with: the intents of the step in all of its coalitions, if there are several.
     """
-    drafted, linked = chosen.draft, [each.hex() for each in together_with]
+    drafted, linked = chosen.draft, [intent.hex() for intent in together_with]
     if known is not None:
         row = core.store.intent(known) if linked else None
         if row is not None and (state := decode_state(row.state)).together_with != linked:
             core.store.save_intent(replace(row, state=replace(state, together_with=linked).encoded()))
         _let_begin(core, known, form.run)
-        _measured_again(core, known, form.context)
+        _renew_evidence(core, known, form.context)
         return known
     crossed = (
         {origin.hex(): list(slots) for origin, slots in form.crossed.items()}
@@ -113,10 +113,10 @@ def file_step(
 
 def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
     """Whether a voucher can be collected that the node does not hold yet."""
-    own = (
+    held = (
         standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if drafted.vouchable else ()
     )
-    return bool(drafted.vouchable.difference(*(each.record.body.statement.entries for each in own)))
+    return bool(drafted.vouchable.difference(*(voucher.record.body.statement.entries for voucher in held)))
 
 
 def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
@@ -126,19 +126,19 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
     was answered with the intent is still going, the intent belongs to that run, which is about to begin: a permit is
     for one run.
     """
-    open_one = _begun_before(core, drafted, form)
-    if open_one is not None:
-        return open_one
+    open_intent = _begun_before(core, drafted, form)
+    if open_intent is not None:
+        return open_intent
     equal = dict.fromkeys((drafted.dedup, drafted.dedup_before))
     for row in (row for dedup in equal for row in core.store.intents(dedup=dedup)):
-        own = row.run == run_of(form) and row.step == form.step
-        if not own and row.status in ENDED:
+        is_same_step = row.run == run_of(form) and row.step == form.step
+        if not is_same_step and row.status in ENDED:
             # A schedule may have been refused the same very often.
             continue
         tracked = core.requester.tracked(row.intent)
         if tracked is None or tracked.standing == "withdrawn":
             continue
-        if own:
+        if is_same_step:
             return row.intent
         if row.run not in form.resumes and not _could_ask(core, drafted, tracked.intent):
             continue
@@ -149,8 +149,8 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
         if tracked.standing not in ENDED and not started_by_others(
             core, tracked.permit, {form.run, *form.resumes}
         ):
-            open_one = open_one or row.intent
-    return open_one
+            open_intent = open_intent or row.intent
+    return open_intent
 
 
 def _may_get_more(
@@ -160,7 +160,7 @@ def _may_get_more(
 
     An intent with an approval is kept, because a new intent would need another.
     """
-    if permit is None or any(each.header.outcome == "approved" for each in core.holdings.about(intent.id)):
+    if permit is None or any(note.header.outcome == "approved" for note in core.holdings.about(intent.id)):
         return False
     claimed = {claim.index for claim in permit.body.claims}
     left = (group.source for index, group in enumerate(intent.body.classes) if index not in claimed)
@@ -255,7 +255,7 @@ def wants_asking(core: CoalitionCore, intent: bytes) -> bool:
     return needs_new_decision(HeldPermit(core, tracked.intent, permit))
 
 
-def _lapsed_beside(core: CoalitionCore, intent: bytes) -> list[bytes]:
+def _lapsed_in_same_run(core: CoalitionCore, intent: bytes) -> list[bytes]:
     """The intents of the same run whose permits ran out, too, before their work began.
 
     If a run is late, all of its steps are late. They are asked for together, and each finds its permit.
@@ -263,12 +263,12 @@ def _lapsed_beside(core: CoalitionCore, intent: bytes) -> list[bytes]:
     row = core.store.intent(intent)
     others = core.store.intents(run=row.run) if row is not None else []
     lapsed = (
-        each.intent
-        for each in others
-        if each.intent != intent
-        and each.status == "permitted"
-        and wants_asking(core, each.intent)
-        and not is_begun(core, each.intent)
+        other.intent
+        for other in others
+        if other.intent != intent
+        and other.status == "permitted"
+        and wants_asking(core, other.intent)
+        and not is_begun(core, other.intent)
     )
     return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))
 

@@ -74,40 +74,42 @@ def places_of(outputs: Iterable[PermittedOutput | SlotForm]) -> frozenset[Place]
 
 def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
     """The meet of the answers. It names the first intent, or the one that waits or was refused, and no permit."""
-    said = [each.answer for each in decided]
-    permitted, waiting = _met(decided)
+    answers = [part.answer for part in decided]
+    permitted, waiting = _permitted_and_waiting(decided)
     outcome = _outcome(decided, permitted, waiting)
     goes_on, waits = outcome in PERMITTED, outcome in UNSETTLED
     return replace(
-        said[0],
-        intent=said[0].intent if goes_on else _leading(said, outcome)[0].intent,
+        answers[0],
+        intent=answers[0].intent if goes_on else _leading(answers, outcome)[0].intent,
         outcome=outcome,
         outputs=list(permitted.values()) if goes_on else [],
         permit="",
         expires=0,
-        causes=_causes(said, outcome),
-        needs=distinct(need for each in said for need in each.needs) if waits else [],
-        votes=_votes(said),
+        causes=_causes(answers, outcome),
+        needs=distinct(need for answer in answers for need in answer.needs) if waits else [],
+        votes=_votes(answers),
         left_waiting=[SlotForm(*place) for place in sorted(waiting)] if goes_on else [],
-        left_out=[out for each in said for out in each.left_out] if by_asset or not waits else [],
-        attest=not goes_on and any(each.attest for each in said),
-        records_unbound=all(each.records_unbound for each in said),
-        holds_sources=any(each.holds_sources for each in said),
+        left_out=[out for answer in answers for out in answer.left_out] if by_asset or not waits else [],
+        attest=not goes_on and any(answer.attest for answer in answers),
+        records_unbound=all(answer.records_unbound for answer in answers),
+        holds_sources=any(answer.holds_sources for answer in answers),
     )
 
 
-def _met(decided: Sequence[CoalitionAnswer]) -> tuple[dict[Place, PermittedOutput], set[Place]]:
+def _permitted_and_waiting(
+    decided: Sequence[CoalitionAnswer],
+) -> tuple[dict[Place, PermittedOutput], set[Place]]:
     """The outputs that all of their deciders permit, and those that one leaves open and none has refused."""
-    permitted = met_outputs([each.asked for each in decided], [each.answer.outputs for each in decided])
-    waiting = {place for each in decided for place in each.open}
+    permitted = met_outputs([part.asked for part in decided], [part.answer.outputs for part in decided])
+    waiting = {place for part in decided for place in part.open}
     for decision in decided:
         refused = decision.asked - decision.open - places_of(decision.answer.outputs)
         waiting -= refused
     # An output needs the outputs that it is made from. Its coalition cannot know that another one has left one out.
     parents = _parents(decided)
     while True:
-        made = {asset for asset, _ in permitted}
-        orphans = [(asset, partition) for asset, partition in permitted if not parents[asset] <= made]
+        assets = {asset for asset, _ in permitted}
+        orphans = [(asset, partition) for asset, partition in permitted if not parents[asset] <= assets]
         if not orphans:
             return permitted, waiting
         awaited = {asset for asset, _ in waiting}
@@ -119,8 +121,8 @@ def _met(decided: Sequence[CoalitionAnswer]) -> tuple[dict[Place, PermittedOutpu
 
 def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
     """The outputs of a step that each of its outputs is made from, also across a border."""
-    groups = [group for each in decided for group in each.tracked.intent.body.classes]
-    made = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
+    groups = [group for part in decided for group in part.tracked.intent.body.classes]
+    outputs = {(group.asset, item.partition, item.generation) for group in groups for item in group.items}
     parents: dict[str, set[str]] = {group.asset: set() for group in groups}
     for decision in decided:
         intent = decision.tracked.intent
@@ -128,42 +130,44 @@ def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
         for group in intent.body.classes:
             slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
             parents[group.asset].update(intent.body.classes[i].asset for i in group.parents)
-            parents[group.asset].update(slot[1] for slot in slots if slot[1:] in made)
+            parents[group.asset].update(slot[1] for slot in slots if slot[1:] in outputs)
     return parents
 
 
 def _outcome(
     decided: Sequence[CoalitionAnswer], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
 ) -> StepOutcome:
-    unsettled = {each.answer.outcome for each in decided} & UNSETTLED
+    unsettled = {part.answer.outcome for part in decided} & UNSETTLED
     is_indivisible = decided[0].tracked.together
-    is_worth_waiting = not permitted or is_indivisible or any(each.is_expected for each in decided)
+    is_worth_waiting = not permitted or is_indivisible or any(part.is_expected for part in decided)
     if waiting and unsettled and is_worth_waiting:
         return "held" if "held" in unsettled else "defer"
     if not permitted:
         return "refuse"
-    is_whole = all(each.asked <= permitted.keys() for each in decided)
+    is_whole = all(part.asked <= permitted.keys() for part in decided)
     return (
-        "execute" if is_whole and all(each.mode == "execute" for each in permitted.values()) else "restrict"
+        "execute"
+        if is_whole and all(output.mode == "execute" for output in permitted.values())
+        else "restrict"
     )
 
 
 def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
     """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
-    leading = [each for each in answers if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
+    leading = [answer for answer in answers if (answer.outcome in UNSETTLED) == (outcome in UNSETTLED)]
     if outcome == "refuse":
-        leading = [each for each in answers if each.outcome == "refuse"] or leading
+        leading = [answer for answer in answers if answer.outcome == "refuse"] or leading
     return sorted(leading, key=lambda answer: WITHDRAWN in answer.causes) or answers
 
 
 def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
     """The causes of the coalitions whose answers have led to an outcome."""
-    causes = distinct(cause for each in _leading(answers, outcome) for cause in each.causes)
+    causes = distinct(cause for answer in _leading(answers, outcome) for cause in answer.causes)
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
     judged = [cause for cause in causes if cause != WITHDRAWN]
     if outcome != "refuse":
         return judged
-    if any(each.outcome == "refuse" for each in answers):
+    if any(answer.outcome == "refuse" for answer in answers):
         return judged or causes
     # No coalition refuses, but their permits have nothing in common.
     return [*(judged or causes), cause_form(Cause(code="extent_empty"))]
@@ -175,8 +179,8 @@ def _votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
     def rank(vote: str) -> int:
         return _VOTES.index(vote) if vote in _VOTES else -1
 
-    members = sorted({member for each in answers for member in each.votes})
-    return {m: min((each.votes[m] for each in answers if m in each.votes), key=rank) for m in members}
+    members = sorted({member for part in answers for member in part.votes})
+    return {m: min((part.votes[m] for part in answers if m in part.votes), key=rank) for m in members}
 
 
 def distinct(terms: Iterable[T]) -> list[T]:
@@ -188,46 +192,49 @@ def met_outputs(
     asked: Sequence[frozenset[Place]], outputs: Sequence[Iterable[PermittedOutput]]
 ) -> dict[Place, PermittedOutput]:
     """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
-    given = [{(each.asset, each.partition): each for each in listed} for listed in outputs]
+    permitted = [{(output.asset, output.partition): output for output in listed} for listed in outputs]
     met: dict[Place, PermittedOutput] = {}
     known: dict[tuple[int, ...], PermittedOutput | None] = {}
-    for place in dict.fromkeys(place for each in given for place in each):
-        some = [each[place] for each in given if place in each]
-        if len(some) == sum(place in places for places in asked):
+    for place in dict.fromkeys(place for by_place in permitted for place in by_place):
+        parts = [by_place[place] for by_place in permitted if place in by_place]
+        if len(parts) == sum(place in places for places in asked):
             # The items of one claim share their list of columns, and there may be thousands of each.
-            claims = tuple(id(each.columns) for each in some)
+            claims = tuple(id(part.columns) for part in parts)
             if claims not in known:
-                known[claims] = _both(some)
+                known[claims] = _meet_of_output(parts)
             if (output := known[claims]) is not None:
                 met[place] = replace(output, partition=place[1])
     return met
 
 
-def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
+def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
     """The meet of what several coalitions permit of one output; None if no column is left."""
-    declared = next((each.columns for each in some if each.columns), list[str]())
+    declared = next((part.columns for part in parts if part.columns), list[str]())
     columns = declared
-    for part in some:
+    for part in parts:
         columns = part.allowed(columns)
     if declared and not columns:
         return None
-    is_all = all(each.all_columns and len(each.columns) in (0, len(columns)) for each in some)
-    withheld, digits = "".join(each.withheld_keys for each in some), 2 * KEY_BYTES
+    is_all = all(part.all_columns and len(part.columns) in (0, len(columns)) for part in parts)
+    withheld, digits = "".join(part.withheld_keys for part in parts), 2 * KEY_BYTES
     keys = {withheld[at : at + digits] for at in range(0, len(withheld), digits)}
     return replace(
-        some[0],
-        mode="execute" if is_all and all(each.mode == "execute" for each in some) else "restrict",
+        parts[0],
+        mode="execute" if is_all and all(part.mode == "execute" for part in parts) else "restrict",
         columns=columns,
         all_columns=is_all,
-        obligations=distinct(term for each in some for term in each.obligations),
+        obligations=distinct(term for part in parts for term in part.obligations),
         withheld_keys="" if columns else "".join(sorted(keys)),
         exempt=[
-            name for output in some for name in output.exempt if all(other.allowed([name]) for other in some)
+            name
+            for output in parts
+            for name in output.exempt
+            if all(other.allowed([name]) for other in parts)
         ],
-        classed=distinct(keys for each in some for keys in each.classed),
-        ended={name: given for each in some for name, given in each.ended.items()},
-        copied=[name for output in some for name in output.copied],
-        unbound=all(each.unbound for each in some),
+        classed=distinct(keys for part in parts for keys in part.classed),
+        ended={name: classes for part in parts for name, classes in part.ended.items()},
+        copied=[name for output in parts for name in output.copied],
+        unbound=all(part.unbound for part in parts),
     )
 
 
@@ -237,9 +244,9 @@ def narrower_claims(
     """The permits that allow more than the meet, each with the claims that it has to have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
-        (each, each.tracked.intent.body.classes, permit.body.claims)
-        for each in decided
-        if (permit := each.tracked.standing_permit) is not None
+        (part, part.tracked.intent.body.classes, permit.body.claims)
+        for part in decided
+        if (permit := part.tracked.standing_permit) is not None
     ]
     obligations: dict[str, tuple[Obligation, ...]] = {}
     for _, classes, claims in claimed:

@@ -76,7 +76,7 @@ def replace_evidence(
     if tracked is None:
         return
     relied = tracked.ask.body.relied if tracked.ask is not None else ()
-    before = next((each.body for each in core.holdings.get_all(relied, Attestation)), None)
+    before = next((record.body for record in core.holdings.get_all(relied, Attestation)), None)
     new = decode_body(written, Attestation)
     if before is None or (before.type, before.context) != (new.type, new.context):
         asks = True

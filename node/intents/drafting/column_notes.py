@@ -57,9 +57,11 @@ def with_notes(
     ):
         return classes
     classed: set[bytes] = set()
-    held = core.holdings.get_all({each for group in classes for each in group.inputs}, Actuation)
-    read = (*held, *(each.actuation for each in supposed))
-    states = {(made.body.asset, state.column_classes) for made in read if (state := made.header.governance)}
+    held = core.holdings.get_all({source for group in classes for source in group.inputs}, Actuation)
+    read = (*held, *(source.actuation for source in supposed))
+    states = {
+        (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
+    }
     for asset, entries in states:
         classed.update(*unpacked(governance, entries).values(), *given(governance, asset).values())
     noted: list[ItemClass] = []
@@ -71,11 +73,11 @@ def with_notes(
         classed.update(*naming(governance, group.asset).values())
         if any(ALL_COLUMNS in form.sources for form in forms):
             names = sorted(
-                {each for each in _names_read(core, governance, group, noted) if keys_of(each) & classed}
+                {name for name in _names_read(core, governance, group, noted) if keys_of(name) & classed}
             )
-            every = [column_as_written(each) for each in names[:SOURCES_IN_DOUBT_MAX]]
+            in_doubt = [column_as_written(name) for name in names[:SOURCES_IN_DOUBT_MAX]]
             forms = [
-                replace(form, sources=[*form.sources, *every]) if ALL_COLUMNS in form.sources else form
+                replace(form, sources=[*form.sources, *in_doubt]) if ALL_COLUMNS in form.sources else form
                 for form in forms
             ]
         if output.keeps_rows and (output.columns is not None or not group.columns):
@@ -117,16 +119,16 @@ def _names_read(
     """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
     reached, waiting = set[int](), [group]
     while waiting:
-        each = waiting.pop()
-        assets = [earlier[index].asset for index in each.parents]
-        for made in core.holdings.get_all({*each.inputs, *each.items[0].inputs}, Actuation):
-            yield from made.body.content.columns
-            assets.append(made.body.asset)
+        output = waiting.pop()
+        assets = [earlier[index].asset for index in output.parents]
+        for version in core.holdings.get_all({*output.inputs, *output.items[0].inputs}, Actuation):
+            yield from version.body.content.columns
+            assets.append(version.body.asset)
         for rule in filter(
             None, (bundle.rule_for(asset) for asset in assets for bundle in governance.bundles)
         ):
             yield from (column.name for column in rule.classed() if not column.name.startswith(WILDCARD))
-        for index in set(each.parents) - reached:
+        for index in set(output.parents) - reached:
             yield from (note.name for note in earlier[index].column_notes)
             reached.add(index)
             waiting.append(earlier[index])
@@ -141,40 +143,42 @@ def _with_older_rows(
         # One table has all partitions.
         versions.update(head.actuation for head in standing_heads(core, group.asset))
     older = {
-        (state.column_classes, made.body.content.columns)
-        for made in core.holdings.get_all(versions, Actuation)
-        if (state := made.header.governance)
+        (state.column_classes, version.body.content.columns)
+        for version in core.holdings.get_all(versions, Actuation)
+        if (state := version.header.governance)
     }
-    found = {form.name: form for form in forms}
+    by_name = {form.name: form for form in forms}
     for entries, columns in older:
         for name, labels in labels_of(governance, entries, columns, of=group.asset).items():
-            form = found.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
-            found[form.name] = replace(form, classes=[*form.classes, *(each for each, _ in labels)])
-    return list(found.values())
+            form = by_name.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
+            by_name[form.name] = replace(form, classes=[*form.classes, *(label for label, _ in labels)])
+    return list(by_name.values())
 
 
 def _notes(
     asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes], copies: Sequence[ColumnCopy]
 ) -> tuple[ColumnNote, ...]:
-    found: list[ColumnNote] = []
+    notes: list[ColumnNote] = []
     for form in sorted(forms, key=lambda form: form.name):
         name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
-        sources = {each for each in map(column_spelled, form.sources) if column_key(each) != column_key(name)}
-        kept = sorted(each for each in sources if EVERY in classed or keys_of(each) & classed)
+        sources = {
+            source for source in map(column_spelled, form.sources) if column_key(source) != column_key(name)
+        }
+        kept = sorted(source for source in sources if EVERY in classed or keys_of(source) & classed)
         whole = [copy for copy in copies if copy.is_whole and copy.column == form.name]
         # Names of another coalition do not cross, unless an obligation has named them already.
         known = (copy for copy in whole if REPLACED in copy.classes or column_spelled(copy.source) in kept)
         copy_of = sorted({column_spelled(copy.source) for copy in known})
         if classes or kept or copy_of:
             try:
-                found.append(
+                notes.append(
                     msgspec.convert(
                         {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}, ColumnNote
                     )
                 )
             except msgspec.ValidationError as exc:
-                said = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
+                message = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
                 hint = "write a class in lower-case letters, digits and _, as in personal"
-                raise Refused("form_invalid", said, 422, hint) from exc
-    return tuple(found)
+                raise Refused("form_invalid", message, 422, hint) from exc
+    return tuple(notes)

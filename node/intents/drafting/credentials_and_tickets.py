@@ -92,7 +92,7 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
     """
     record = _ticket_for(core, text)
     if record is None or any(
-        record.header.coalition == each.coalition for each in core.coalitions.beside(core)
+        record.header.coalition == other.coalition for other in core.coalitions.beside(core)
     ):
         return None
     if record.header.kind != "launch_ticket":
@@ -130,7 +130,7 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
         raise Refused(
             "credential_missing",
             "the step names no credential and this node has no automation credential for production"
-            + _in(core),
+            + _in_coalition(core),
             422,
             f"issue one: comity credential issue{_option(core)} --kind automation --node-key --subject NAME --class"
             " CLASS; a run of a preview has to name the preview's credential",
@@ -158,27 +158,27 @@ def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
         return credential
     wanted, now = named.body, core.clock.now()
     same = [
-        each
-        for each in core.holdings.every(Credential)
-        if (each.member, each.body.subject, each.body.key) == (named.member, wanted.subject, wanted.key)
-        and realm_under(each.body) == realm_under(wanted)
-        and each.body.not_before <= now < each.body.not_after
-        and not state_of(core, each)
+        other
+        for other in core.holdings.every(Credential)
+        if (other.member, other.body.subject, other.body.key) == (named.member, wanted.subject, wanted.key)
+        and realm_under(other.body) == realm_under(wanted)
+        and other.body.not_before <= now < other.body.not_after
+        and not state_of(core, other)
     ]
     if not same or state_of(holder, named):
         where = holder if same else core
         raise Refused(
             "credential_missing",
-            f"{wanted.subject} has no credential in force{_in(where)}",
+            f"{wanted.subject} has no credential in force{_in_coalition(where)}",
             422,
-            f"give the same subject and key one: {_issuing(where, named)}",
+            f"give the same subject and key one: {_issue_command(where, named)}",
         )
     return max(
         same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
     ).id
 
 
-def _issuing(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
+def _issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
     """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
     body, realm = like.body, realm_under(like.body)
     words = [
@@ -194,7 +194,7 @@ def _issuing(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str:
     return " ".join(words)
 
 
-def _in(core: CoalitionCore) -> str:
+def _in_coalition(core: CoalitionCore) -> str:
     return f" in {core.name}" if core.coalitions.are_several else ""
 
 
@@ -206,13 +206,13 @@ def _credential_named(core: CoalitionCore, text: str) -> bytes:
     """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
     if not text.startswith(PREVIEW):
         return id_in_form(text, "credential")
-    found = automation_in(core, text)
-    if found is None:
+    credential = automation_in(core, text)
+    if credential is None:
         name = word(text.removeprefix(PREVIEW))
         raise Refused(
             "credential_missing",
-            f"this node has no credential in force for {text!r:.80}{_in(core)}",
+            f"this node has no credential in force for {text!r:.80}{_in_coalition(core)}",
             422,
             f"the preview has ended or was never started: comity preview start {name}{_option(core)} --class CLASS",
         )
-    return found
+    return credential

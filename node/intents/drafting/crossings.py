@@ -61,7 +61,7 @@ ROUNDS_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class _Data:
+class _Batch:
     """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns.
 
     If they come from a recognised coalition, `versions` are the ids of their records there.
@@ -82,15 +82,15 @@ def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
         Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
     """
     purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
-    given = {each.name: getattr(step.form, each.name) for each in fields(StepForm)}
-    whole = replace(Share(**given), purpose=purpose, purpose_known=is_known)
+    values = {field.name: getattr(step.form, field.name) for field in fields(StepForm)}
+    whole = replace(Share(**values), purpose=purpose, purpose_known=is_known)
     border = _StepCrossings(step, purpose)
     for _ in range(ROUNDS_MAX):
         shares = {core: border.share(core, whole) for core in step.deciders}
         if not border.foresee(shares, defaults):
             return shares
-    said = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
-    raise Refused("crossing_not_possible", said, 422, "run it in smaller parts: fewer assets in one step")
+    message = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
+    raise Refused("crossing_not_possible", message, 422, "run it in smaller parts: fewer assets in one step")
 
 
 class _StepCrossings:
@@ -98,32 +98,33 @@ class _StepCrossings:
 
     def __init__(self, step: Division, purpose: str) -> None:
         self._step, self._purpose = step, purpose
-        self._inputs: dict[tuple[CoalitionCore, str], list[_Data]] = {}
+        self._inputs: dict[tuple[CoalitionCore, str], list[_Batch]] = {}
         self._checked: set[tuple[CoalitionCore, str]] = set()
-        self._parents: dict[str, _Data] = {}
+        self._parents: dict[str, _Batch] = {}
         """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
 
     def share(self, core: CoalitionCore, whole: Share) -> Share:
-        outputs = {asset: each for asset, each in self._step.outputs.items() if core in each.deciders}
+        outputs = {asset: output for asset, output in self._step.outputs.items() if core in output.deciders}
         read = sorted({name for output in outputs.values() for name in output.inputs})
-        inputs = [entry for name in read for entry in self._known(core, name)]
+        inputs = [entry for name in read for entry in self._recorded_slots(core, name)]
         forms = [form for output in outputs.values() for form in output.forms]
         crossings: dict[str, tuple[Crossing, ...]] = {}
         crossed: dict[bytes, tuple[Slot, ...]] = {}
         vouchable: set[bytes] = set()
         for asset, output in outputs.items():
-            data = [each for name in sorted(output.inputs) for each in self._crossing(core, name, asset)]
+            data = [batch for name in sorted(output.inputs) for batch in self._crossing(core, name, asset)]
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
                 _require_agreed(core, asset, self._purpose, data)
                 _require_sealed(core, asset, data)
-                made = {_origin(core, each): each for each in data}
+                by_origin = {_origin(core, batch): batch for batch in data}
                 copies = (copy for copy in copies_counted(core, whole) if copy.asset == asset)
                 notes = with_copied_sources(governance_in(core), output.forms[0].column_notes, copies)
                 crossings[asset] = tuple(
-                    _crossed(core, origin, made[origin], output.forms, notes) for origin in sorted(made)
+                    _crossed(core, origin, by_origin[origin], output.forms, notes)
+                    for origin in sorted(by_origin)
                 )
-                crossed |= {origin: each.slots for origin, each in made.items()}
+                crossed |= {origin: batch.slots for origin, batch in by_origin.items()}
                 vouchable.update(_vouchable(core, asset, self._purpose, data))
         is_whole = len(outputs) == len(self._step.outputs)
         return replace(
@@ -136,7 +137,7 @@ class _StepCrossings:
             is_whole=is_whole,
         )
 
-    def _known(self, core: CoalitionCore, asset: str) -> list[InputForm]:
+    def _recorded_slots(self, core: CoalitionCore, asset: str) -> list[InputForm]:
         """The slots of an input for which a coalition has to rely on its own records."""
         slots = self._step.inputs[asset]
         if _is_of_partner(core, asset):
@@ -149,30 +150,30 @@ class _StepCrossings:
             if (core in version.records if version is not None else not (is_made and entry.partition))
         ]
 
-    def _crossing(self, core: CoalitionCore, asset: str, output: str) -> list[_Data]:
+    def _crossing(self, core: CoalitionCore, asset: str, output: str) -> list[_Batch]:
         """The versions of an input that cross into a coalition."""
         if _is_of_partner(core, asset):
             return []
-        versions = [each for each in self._step.versions(asset) if core not in each.records]
+        versions = [version for version in self._step.versions(asset) if core not in version.records]
         for version in versions:
             self._require_sound(version, output)
         if (core, asset) not in self._inputs:
-            alike: dict[bytes, list[_Data]] = {}
+            alike: dict[bytes, list[_Batch]] = {}
             recognised = carried_from(core)
-            for data in (_of_version(each, core, recognised) for each in versions):
+            for data in (_batch_of(version, core, recognised) for version in versions):
                 classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
                 alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
                     data
                 )
-            self._inputs[core, asset] = [each for some in alike.values() for each in _joined(some)]
+            self._inputs[core, asset] = [batch for group in alike.values() for batch in _joined(group)]
         return self._inputs[core, asset]
 
     def _require_sound(self, version: Version, output: str) -> None:
         """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
         _, asset, partition, _ = version.slot
-        made = self._step.outputs[output]
-        for core in version.records.keys() - made.deciders:
-            require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, made.forms))
+        target = self._step.outputs[output]
+        for core in version.records.keys() - target.deciders:
+            require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, target.forms))
             if (core, f"{asset}@{partition}") not in self._checked:
                 self._checked.add((core, f"{asset}@{partition}"))
                 _require_lineage(core, version.records[core])
@@ -181,20 +182,23 @@ class _StepCrossings:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
         crossing = {
-            n for each in outputs.values() for n in each.parents if not each.deciders <= outputs[n].deciders
+            n
+            for child in outputs.values()
+            for n in child.parents
+            if not child.deciders <= outputs[n].deciders
         }
-        found: dict[str, list[_Data]] = {}
+        by_asset: dict[str, list[_Batch]] = {}
         for core, share in shares.items():
             if any(core in outputs[name].deciders for name in crossing):
-                for asset, data in _foreseen(core, share, defaults_in(core, defaults)):
-                    found.setdefault(asset, []).append(data)
-        before, self._parents = self._parents, {n: _merged(found[n]) for n in crossing & found.keys()}
+                for asset, data in _foreseen_outputs(core, share, defaults_in(core, defaults)):
+                    by_asset.setdefault(asset, []).append(data)
+        before, self._parents = self._parents, {n: _merged(by_asset[n]) for n in crossing & by_asset.keys()}
         return self._parents != before
 
 
-def _require_lineage(core: CoalitionCore, made: VerifiedRecord[Actuation]) -> None:
-    for unmet in unmet_by(Request("read", core, [(core, made)])):
-        hint = unmet.hint or f"comity why {word(made.body.asset)}"
+def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> None:
+    for unmet in unmet_by(Request("read", core, [(core, version)])):
+        hint = unmet.hint or f"comity why {word(version.body.asset)}"
         raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
 
@@ -204,36 +208,40 @@ def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
     return is_others and governance_in(core).governs(asset)
 
 
-def _joined(alike: list[_Data]) -> Iterator[_Data]:
+def _joined(alike: list[_Batch]) -> Iterator[_Batch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
     alike, most = (
         sorted(alike, key=lambda batch: batch.slots),
         VOUCHED_MAX if alike[0].vouched else len(alike),
     )
-    for some in (alike[at : at + most] for at in range(0, len(alike), most)):
-        versions = tuple(sorted(i for each in some for i in each.versions))
-        yield replace(some[0], slots=tuple(each.slots[0] for each in some), versions=versions)
+    for portion in (alike[at : at + most] for at in range(0, len(alike), most)):
+        versions = tuple(sorted(i for batch in portion for i in batch.versions))
+        yield replace(portion[0], slots=tuple(batch.slots[0] for batch in portion), versions=versions)
 
 
-def _of_version(version: Version, into: CoalitionCore, recognised: Sequence[CoalitionCore]) -> _Data:
+def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[CoalitionCore]) -> _Batch:
     """A version with all that any coalition says of it. The first recognised coalition that has it is to vouch."""
-    found: list[_Data] = []
-    lower, vouched = next((each for each in recognised if each in version.records), None), None
+    batches: list[_Batch] = []
+    lower, vouched = next((core for core in recognised if core in version.records), None), None
     for core, state in version.states().items():
-        made = version.records[core]
-        relied, _ = lineage_of((made.id,), core.holdings.get)
+        record = version.records[core]
+        relied, _ = lineage_of((record.id,), core.holdings.get)
         spoken = (
-            against(core.holdings, made, core.clock.now()) if core.holdings.adverse_about({made.id}) else None
+            against(core.holdings, record, core.clock.now())
+            if core.holdings.adverse_about({record.id})
+            else None
         )
-        classed = inherited(governance_in(core), [Input(made, state)], relied)
-        data = _Data((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
+        classed = inherited(governance_in(core), [Input(record, state)], relied)
+        data = _Batch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
         if core is lower:
-            vouched = Vouched(core.coalition, stated(core.holdings, governance_in(core), Input(made, state)))
+            vouched = Vouched(
+                core.coalition, stated(core.holdings, governance_in(core), Input(record, state))
+            )
             # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
             named = _translated(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
-        found.append(data)
-    data = replace(_merged(found), vouched=vouched, versions=(version.records[lower].id,) if lower else ())
+        batches.append(data)
+    data = replace(_merged(batches), vouched=vouched, versions=(version.records[lower].id,) if lower else ())
     owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
 
@@ -246,7 +254,7 @@ def _examiner(core: CoalitionCore) -> VoucherChecker:
     return VoucherChecker(core.holdings, governance_in(core), core.identity.member, core.clock.now())
 
 
-def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Data]) -> Iterator[bytes]:
+def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Batch]) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
         for lower in core.coalitions.beside(core) if batch.vouched is not None else ():
@@ -258,12 +266,12 @@ def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Da
                     core.carried.lacks(crossing.entry(core.coalition), objection.cause)
 
 
-def _foreseen(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
+def _foreseen_outputs(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Batch]]:
     """The outputs of a share as they will be if they get the approvals that they need."""
     case = case_of(core, draft(core, share, defaults))
     judgement = judge(case)
-    if not isinstance(judgement, Fault) and any(each.outcome.needs for each in judgement.classes):
-        needs = union(*(each.outcome.needs for each in judgement.classes))
+    if not isinstance(judgement, Fault) and any(judged.outcome.needs for judged in judgement.classes):
+        needs = union(*(judged.outcome.needs for judged in judgement.classes))
         judgement = judge(replace(case, granted=supposing(needs)))
     if isinstance(judgement, Fault):
         raise Refused("crossing_not_possible", f"{core.name} cannot judge the step: {judgement.code}", 503)
@@ -274,39 +282,39 @@ def _foreseen(core: CoalitionCore, share: Share, defaults: Defaults) -> Iterable
         slots = tuple(
             (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
         )
-        yield group.asset, _Data(slots, state, _by_class(classed))
+        yield group.asset, _Batch(slots, state, _by_class(classed))
 
 
 def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     """The keys of the columns of each class, without the assets in which the classes were given."""
-    found: dict[str, frozenset[bytes]] = {}
+    by_class: dict[str, frozenset[bytes]] = {}
     for (name, _), keys in classed.items():
-        found[name] = found.get(name, frozenset[bytes]()) | keys
-    return found
+        by_class[name] = by_class.get(name, frozenset[bytes]()) | keys
+    return by_class
 
 
-def _merged(some: Sequence[_Data]) -> _Data:
+def _merged(parts: Sequence[_Batch]) -> _Batch:
     """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
-    states = [each.state for each in some]
+    states = [part.state for part in parts]
     state = GovernanceState(
-        tier=max(each.tier for each in states),
+        tier=max(state.tier for state in states),
         realm=states[0].realm,
-        owners=tuple(sorted({name for each in states for name in each.owners})),
+        owners=tuple(sorted({name for state in states for name in state.owners})),
         purpose=states[0].purpose,
-        weight=min(each.weight for each in states),
-        data_classes=tuple(sorted({name for each in states for name in each.data_classes})),
-        restrictions=union(*(each.restrictions for each in states)),
+        weight=min(state.weight for state in states),
+        data_classes=tuple(sorted({name for state in states for name in state.data_classes})),
+        restrictions=union(*(state.restrictions for state in states)),
     )
     if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
-        said = f"{some[0].slots[0][1]} has more than {TERMS_MAX} owners, classes or restrictions in its coalitions"
-        raise Refused("crossing_not_possible", said, 422)
-    names = {name for each in some for name in each.columns}
-    columns = {name: frozenset(key for each in some for key in each.columns.get(name, ())) for name in names}
-    slots = tuple(sorted({slot for each in some for slot in each.slots}))
-    return _Data(slots, state, columns, any(each.marked for each in some))
+        message = f"{parts[0].slots[0][1]} has more than {TERMS_MAX} owners, classes or restrictions in its coalitions"
+        raise Refused("crossing_not_possible", message, 422)
+    names = {name for part in parts for name in part.columns}
+    columns = {name: frozenset(key for part in parts for key in part.columns.get(name, ())) for name in names}
+    slots = tuple(sorted({slot for part in parts for slot in part.slots}))
+    return _Batch(slots, state, columns, any(part.marked for part in parts))
 
 
-def _origin(core: CoalitionCore, data: _Data) -> bytes:
+def _origin(core: CoalitionCore, data: _Batch) -> bytes:
     """The name of some versions in one coalition. Without this node's secret, or their ids, nobody can test a guess."""
     if data.vouched is not None:
         return origin_of(core.coalition, data.versions)
@@ -318,23 +326,23 @@ def _origin(core: CoalitionCore, data: _Data) -> bytes:
 def _crossed(
     core: CoalitionCore,
     origin: bytes,
-    data: _Data,
+    data: _Batch,
     forms: Sequence[OutputForm],
     notes: Sequence[ColumnNoteForm],
 ) -> Crossing:
     """The crossing of some data into an output: the classes of only those columns that the output can have."""
     governance, declared = governance_in(core), columns_made(core, forms)
     classed: ColumnsByLabel = defaultdict(set)
-    state, said = data.state, dict[str, frozenset[bytes]]()
+    state, vouched_keys = data.state, dict[str, frozenset[bytes]]()
     if data.vouched is not None:
         here = _translated(core, data.vouched)
         owners = set(state.owners).difference(data.vouched.state.owners).union(here.owners)
         state = msgspec.structs.replace(state, owners=tuple(sorted(owners)))
-        said = _by_class(unpacked(governance, here.column_classes))
-    for name in data.columns.keys() | said.keys():
-        keys = data.columns.get(name, frozenset[bytes]()).union(said.get(name, ()))
+        vouched_keys = _by_class(unpacked(governance, here.column_classes))
+    for name in data.columns.keys() | vouched_keys.keys():
+        keys = data.columns.get(name, frozenset[bytes]()).union(vouched_keys.get(name, ()))
         classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
-        classed[name, ""].update(said.get(name, ()))
+        classed[name, ""].update(vouched_keys.get(name, ()))
         for note in notes:
             read = {key for source in note.sources for key in keys_of(column_spelled(source))}
             if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
@@ -347,7 +355,7 @@ def _crossed(
     return Crossing(origin, state, asset if is_named else None, data.marked, data.vouched)
 
 
-def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_Data]) -> None:
+def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequence[_Batch]) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
     if core.holdings.edition < Edition.THIRD:
         raise Refused(
@@ -356,9 +364,9 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
             409,
             upgrade_hint(core.name),
         )
-    if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
+    if any(PERIOD in term.parameters for batch in data for term in batch.state.restrictions):
         require_periods_known(core)
-    outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
+    outside = {owner for batch in data for owner in batch.state.owners} - core.holdings.epoch.members.keys()
     lacking: list[str] = []
     for owner in sorted(outside) if not core.is_alone else ():
         if stands_for(owner):
@@ -367,7 +375,7 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
             lacking.append(owner)
     if lacking:
         owner, *others = lacking
-        seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
+        seats = (other.name for other in core.coalitions if owner in other.holdings.epoch.members)
         raise Refused(
             "crossing_not_agreed",
             f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}"
@@ -378,10 +386,10 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
         )
 
 
-def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Data]) -> None:
+def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> None:
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
-    below = {each.coalition: each for each in carried_from(core)}
-    for batch, vouched in ((each, each.vouched) for each in data if each.vouched is not None):
+    below = {lower.coalition: lower for lower in carried_from(core)}
+    for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
         lower, inherited_from = (
             below[vouched.coalition],
             None if governance_in(core).governs(asset) else batch.state,
@@ -395,23 +403,23 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Data]) -> N
             )
 
 
-def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Data]) -> None:
+def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Batch]) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
     for batch in (
-        each for each in data if owner in each.state.owners and not stands_for(owner, core.coalition)
+        batch for batch in data if owner in batch.state.owners and not stands_for(owner, core.coalition)
     ):
         held: dict[CoalitionCore, list[bytes]] = {}
-        versions = [found for slot in batch.slots for found in core.coalitions.versions_in(slot)]
-        for holder, made in versions:
-            held.setdefault(holder, []).append(made.id)
+        versions = [version for slot in batch.slots for version in core.coalitions.versions_in(slot)]
+        for holder, record in versions:
+            held.setdefault(holder, []).append(record.id)
         asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]
         if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
             # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
             for version in versions:
                 _require_lineage(*version)
             for lack in filter(None, (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)):
-                said = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
-                raise Refused("crossing_not_agreed", said, 409, f"comity cause {lack.cause.code}")
+                text = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
+                raise Refused("crossing_not_agreed", text, 409, f"comity cause {lack.cause.code}")
             raise Refused(
                 "crossing_not_agreed",
                 f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"

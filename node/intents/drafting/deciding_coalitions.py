@@ -38,11 +38,11 @@ class Version:
 
     @property
     def slot(self) -> Slot:
-        made = next(iter(self.records.values()))
-        return made.member, made.body.asset, made.body.partition, made.body.generation
+        record = next(iter(self.records.values()))
+        return record.member, record.body.asset, record.body.partition, record.body.generation
 
     def states(self) -> dict[CoalitionCore, GovernanceState]:
-        return {core: made.header.governance for core, made in self.records.items() if made.header.governance}
+        return {core: twin.header.governance for core, twin in self.records.items() if twin.header.governance}
 
     def seats(self) -> dict[str, list[CoalitionCore]]:
         """The other owners, each with the coalitions in which it is heard.
@@ -50,27 +50,27 @@ class Version:
         An owner is heard where it is a member, and only the records there say whether it has released its say. If it
         is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
         """
-        states, found = self.states(), dict[str, list[CoalitionCore]]()
+        states, heard_in = self.states(), dict[str, list[CoalitionCore]]()
         for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
-            own = [core for core in states if was_member(core.holdings.chain, owner)]
-            if not own and any(stands_for(owner, core.coalition) for core in states):
+            member_in = [core for core in states if was_member(core.holdings.chain, owner)]
+            if not member_in and any(stands_for(owner, core.coalition) for core in states):
                 # The record in that coalition names the owners themselves.
                 continue
-            if not own and _is_behind_stand_in(owner, states):
+            if not member_in and _is_behind_stand_in(owner, states):
                 continue
-            if not own:
-                found[owner] = [core for core in states if not core.is_alone]
-            elif owning := [core for core in own if owner in states[core].owners]:
-                found[owner] = [_successor(core, owner) for core in owning]
-        return found
+            if not member_in:
+                heard_in[owner] = [core for core in states if not core.is_alone]
+            elif owning := [core for core in member_in if owner in states[core].owners]:
+                heard_in[owner] = [_successor(core, owner) for core in owning]
+        return heard_in
 
 
 def _is_behind_stand_in(owner: str, states: Mapping[CoalitionCore, GovernanceState]) -> bool:
     """Whether only the organization's own coalition names an owner, and the others name the stand-in of its region."""
-    shared = {each for core, state in states.items() if not core.is_alone for each in state.owners}
+    shared = {name for core, state in states.items() if not core.is_alone for name in state.owners}
     regions = (core for core in next(iter(states)).coalitions if was_member(core.holdings.chain, owner))
     return owner not in shared and any(
-        stands_for(each, core.coalition) for core in regions for each in shared
+        stands_for(name, core.coalition) for core in regions for name in shared
     )
 
 
@@ -87,7 +87,7 @@ def _successor(core: CoalitionCore, owner: str) -> CoalitionCore:
 def newest_version(cores: Iterable[CoalitionCore], asset: str, partition: str, realm: str) -> Version | None:
     """The records that `newest_heads` names; None if no coalition has one."""
     heads = newest_heads(cores, asset, partition, realm).items()
-    records = {core: made for core, i in heads if (made := core.holdings.get(i, Actuation)) is not None}
+    records = {core: twin for core, i in heads if (twin := core.holdings.get(i, Actuation)) is not None}
     return Version(records) if records else None
 
 
@@ -151,7 +151,7 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
         return step
     _require_not_dismissed(covered)
     above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
-    heard_for = {asset: _heard(step.versions(asset), above) for asset in inputs}
+    heard_for = {asset: _owners_coalitions(step.versions(asset), above) for asset in inputs}
     heard: dict[str, set[CoalitionCore]] = {}
     deciders: dict[str, set[CoalitionCore]] = {}
     for asset, output in step.outputs.items():
@@ -172,12 +172,12 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
 
 def _with_earlier_versions(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> StepForm:
     """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
-    slots = ((each, asset_id(cores[0], each.asset)) for each in form.outputs)
-    known = [each for each, asset in slots if newest_version(cores, asset, each.partition, realm) is not None]
+    slots = ((output, asset_id(cores[0], output.asset)) for output in form.outputs)
+    known = [out for out, asset in slots if newest_version(cores, asset, out.partition, realm) is not None]
     return replace(
         form,
-        inputs=[InputForm(each.asset, each.partition) for each in known],
-        outputs=[replace(each, reads=[each.asset]) for each in form.outputs],
+        inputs=[InputForm(output.asset, output.partition) for output in known],
+        outputs=[replace(output, reads=[output.asset]) for output in form.outputs],
     )
 
 
@@ -188,7 +188,7 @@ def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dic
         forms.setdefault(ids[output.asset], []).append(output)
     outputs: dict[str, Output] = {}
     for asset, listed in forms.items():
-        names = next((each.reads for each in listed if each.reads is not None), None)
+        names = next((output.reads for output in listed if output.reads is not None), None)
         read = frozenset(asset_id(core, name) for name in names or ())
         outputs[asset] = Output(
             listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
@@ -212,7 +212,7 @@ def _covering(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set
     }
 
 
-def _heard(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[CoalitionCore]:
+def _owners_coalitions(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[CoalitionCore]:
     """The coalitions in which the other owners of some versions are heard.
 
     Args:
@@ -225,24 +225,24 @@ def _heard(versions: Iterable[Version], above: Sequence[CoalitionCore]) -> set[C
             region
             for core, state in version.states().items()
             for region in (version.records if state.vouched and core in above else ())
-            if any(stands_for(each, region.coalition) for each in state.owners)
+            if any(stands_for(owner, region.coalition) for owner in state.owners)
             and _is_released(version, region, core)
         }
         for owner, seats in version.seats().items():
             if not seats:
-                said = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
-                raise Refused("owner_departed", said, 409, "join the coalition again that the data came from")
+                text = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
+                raise Refused("owner_departed", text, 409, "join the coalition again that the data came from")
             heard.update(core for core in seats if core not in left)
     return heard
 
 
 def _is_released(version: Version, region: CoalitionCore, above: CoalitionCore) -> bool:
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
-    made, governance, now = version.records[region], governance_in(region), region.clock.now()
-    return not any(each.policy.releases for each in governance.bundles) or all(
+    record, governance, now = version.records[region], governance_in(region), region.clock.now()
+    return not any(bundle.policy.releases for bundle in governance.bundles) or all(
         released(above.holdings, version.records[above], member)
         # A version that was approved by itself can still be declined or outdated.
-        or not ((lacks := lacking(region.holdings, governance, made, member, now)) or lacks.each_version)
+        or not ((lacks := lacking(region.holdings, governance, record, member, now)) or lacks.each_version)
         for member in above.holdings.epoch.members.keys() - {above.identity.member}
     )
 
@@ -251,12 +251,12 @@ def _require_certified(cores: Iterable[CoalitionCore]) -> None:
     """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
     for core in cores:
         if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
-            said = (
+            message = (
                 f"the coalition {core.name} decides on the step, and is out: this node's certificate in it"
                 " ended"
             )
             raise Refused(
-                OUT, f"{said} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
+                OUT, f"{message} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
             )
 
 
@@ -264,9 +264,9 @@ def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
     """Other members must not be able to take their rules off a step without anybody here noticing it."""
     for core in covering:
         if core.coalitions.has_dismissed(core):
-            said = f"the coalition {core.name} covers the step, and has dismissed this organization"
+            message = f"the coalition {core.name} covers the step, and has dismissed this organization"
             leave = f"comity coalition leave --at-once --coalition {core.coalition.hex()[:16]}"
-            raise Refused("member_left", said, 409, f"to go on without its rules: {leave}")
+            raise Refused("member_left", message, 409, f"to go on without its rules: {leave}")
 
 
 def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:

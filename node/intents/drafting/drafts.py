@@ -65,7 +65,7 @@ RUN_CHARS: Final = 255
 """Characters of a run's id that an intent and a start contain: as many as a short text holds."""
 
 
-_Slot: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
+_ClassKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
 """The common facts of the items of a class: asset, columns, media type, reversibility, and outside effect."""
 
 
@@ -119,10 +119,12 @@ def is_governed(core: CoalitionCore, form: StepForm) -> bool:
     if isinstance(form, Share):
         return True
     require_open(core, form)
-    made = assets_made(core, form).values()
-    if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in made):
+    outputs = assets_made(core, form).values()
+    if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in outputs):
         return True
-    return any(governance.governs(name) for name in [*made, *(asset_id(core, i.asset) for i in form.inputs)])
+    return any(
+        governance.governs(name) for name in [*outputs, *(asset_id(core, i.asset) for i in form.inputs)]
+    )
 
 
 def require_open(core: CoalitionCore, form: StepForm) -> None:
@@ -132,9 +134,9 @@ def require_open(core: CoalitionCore, form: StepForm) -> None:
         Refused: `governance_missing`.
     """
     if core.coalitions.out:
-        made = assets_made(core, form).values()
-        if not made or not all(map(core.observed().covers, made)):
-            core.coalitions.require_open([*made, *(asset_id(core, each.asset) for each in form.inputs)])
+        outputs = assets_made(core, form).values()
+        if not outputs or not all(map(core.observed().covers, outputs)):
+            core.coalitions.require_open([*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)])
 
 
 def is_observed(core: CoalitionCore, form: StepForm) -> bool:
@@ -145,11 +147,11 @@ def is_observed(core: CoalitionCore, form: StepForm) -> bool:
     observed = core.observed()
     if not observed.patterns or isinstance(form, Share):
         return False
-    made = assets_made(core, form).values()
-    if made and all(map(observed.covers, made)):
+    outputs = assets_made(core, form).values()
+    if outputs and all(map(observed.covers, outputs)):
         return True
     governance = core.holdings.governance()
-    concerned = {*made, *(asset_id(core, entry.asset) for entry in form.inputs)}
+    concerned = {*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)}
     named = [name for name in concerned if governance is None or governance.governs(name)]
     return bool(named) and all(map(observed.covers, named))
 
@@ -171,7 +173,7 @@ def versions_read(
         kept: the columns that the step makes, as in `columns_made`.
     """
     governance = core.holdings.governance()
-    found: dict[str, set[bytes]] = {}
+    by_asset: dict[str, set[bytes]] = {}
     missing: list[tuple[str, str]] = []
     outdated: list[tuple[str, str]] = []
     for name, partition in slots:
@@ -180,12 +182,12 @@ def versions_read(
         if heads and columns_outdated(core, heads[0].actuation, kept):
             outdated.append((asset, partition))
         elif heads:
-            found.setdefault(asset, set()).add(heads[0].actuation)
+            by_asset.setdefault(asset, set()).add(heads[0].actuation)
         elif governance is None or governance.governs(asset):
             missing.append((asset, partition))
-    return {each for some in found.values() for each in some}, [
+    return {version for versions in by_asset.values() for version in versions}, [
         *outdated,
-        *((asset, each) for asset, each in missing if not each or asset not in found),
+        *((asset, partition) for asset, partition in missing if not partition or asset not in by_asset),
     ]
 
 
@@ -222,7 +224,7 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
     Raises:
         Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
     """
-    run = _run(core, form)
+    run = _run_reference(core, form)
     ticket = ticket_of(core, form.ticket, run)
     credential = credential_of(core, form, defaults)
     purpose = purpose_of(core, form.purpose or defaults.purpose)
@@ -266,7 +268,7 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
         purpose=purpose,
         code=CodeReference(
             digest=code,
-            location="" if _is_outside(core) else form.location[:255],
+            location="" if _has_outside_readers(core) else form.location[:255],
             revision=form.revision[:255],
         ),
         run=run,
@@ -288,12 +290,12 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
     )
 
 
-def _is_outside(core: CoalitionCore) -> bool:
+def _has_outside_readers(core: CoalitionCore) -> bool:
     """Whether partners read an intent who take no part in some of the organization's work."""
     return core.coalitions.are_several and not core.is_alone
 
 
-def _run(core: CoalitionCore, form: StepForm) -> RunReference:
+def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
     """The reference to the run that a step belongs to: the run that its own one continues, or else its own.
 
     Raises:
@@ -302,7 +304,7 @@ def _run(core: CoalitionCore, form: StepForm) -> RunReference:
     if form.continues and not continues(form.run, form.continues):
         raise Refused("form_invalid", f"run {form.run[:64]} does not go on for {form.continues[:64]}", 422)
     step, job = form.step, form.job
-    if _is_outside(core):
+    if _has_outside_readers(core):
         # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
         step = "" if isinstance(form, Share) and not form.is_whole else step
         job = job if form.ticket or form.credential else ""
@@ -323,7 +325,7 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
     origins = _origins(core, form, inputs)
     crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
     sources = sources_of(core, form)
-    groups: dict[_Slot, list[str]] = {}
+    groups: dict[_ClassKey, list[str]] = {}
     for alike in _alike(form.outputs):
         output = alike[0]
         asset = asset_id(core, output.asset)
@@ -345,8 +347,8 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
                 source=sources.get(slot[0]),
                 parents=tuple(
                     i
-                    for i, each in enumerate(slots)
-                    if slot[0] in origins and each[0] in origins[slot[0]].parents
+                    for i, other in enumerate(slots)
+                    if slot[0] in origins and other[0] in origins[slot[0]].parents
                 ),
             )
             for slot in slots
@@ -371,7 +373,7 @@ def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> di
     naming = [output for output, *_ in _alike(form.outputs) if output.reads is not None]
     if not naming or core.holdings.edition is Edition.FIRST:
         return {}
-    made = set(assets_made(core, form).values())
+    outputs = set(assets_made(core, form).values())
     versions: dict[str, list[bytes]] = {}
     for version in inputs:
         record = core.holdings.get(version, Actuation)
@@ -381,12 +383,12 @@ def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> di
         asset = asset_id(core, output.asset)
         read = {asset_id(core, name) for name in output.reads or ()}
         if asset not in origins:
-            found = sorted(each for name in read for each in versions.get(name, ()))
-            origins[asset] = _Origins(tuple(found), frozenset(read & made - {asset}))
+            sources = sorted(version for name in read for version in versions.get(name, ()))
+            origins[asset] = _Origins(tuple(sources), frozenset(read & outputs - {asset}))
     return origins
 
 
-def _parents_first(slots: list[_Slot], origins: Mapping[str, _Origins]) -> list[_Slot]:
+def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> list[_ClassKey]:
     """The classes of an intent in an order in which each comes after those that it is made from.
 
     Raises:
@@ -428,10 +430,10 @@ def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
     copied = max(other.store.copied for other in core.coalitions)
-    made = generations_made(core.coalitions, asset, partitions)
+    latest = generations_made(core.coalitions, asset, partitions)
     before = replaced(core, asset, partitions, realm)
     return tuple(
-        Item(generation=max(made[name], copied) + 1, partition=name, previous=before.get(name))
+        Item(generation=max(latest[name], copied) + 1, partition=name, previous=before.get(name))
         for name in sorted(partitions)
     )
 
@@ -439,11 +441,11 @@ def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -
 def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...]:
     """The newest promoted actuation of every governed input that a realm can see."""
     kept = columns_made(core, form.outputs)
-    found, missing = versions_read(core, ((each.asset, each.partition) for each in form.inputs), realm, kept)
+    newest, missing = versions_read(core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept)
     for asset, partition in missing[:1]:
         require_up_to_date(core, asset, partition, realm, kept)
         slot = f"partition {partition!r} of {asset}" if partition else asset
-        others = sorted({each for each, _ in missing} - {asset})
+        others = sorted({name for name, _ in missing} - {asset})
         also = f", nor of {first_of(others)}" if others else ""
         raise Refused(
             "input_without_lineage",
@@ -451,7 +453,7 @@ def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...
             409,
             input_hint(core, asset, realm, partition, others),
         )
-    return tuple(sorted(_read_before(core, form.follows, found) if form.follows else found))
+    return tuple(sorted(_read_before(core, form.follows, newest) if form.follows else newest))
 
 
 def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[bytes]:
@@ -459,10 +461,10 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
     first = core.holdings.get(dict(together(core, id_in_form(follows, "follows"))).get(core), Intent)
     if first is None:
         return newest
-    made = (
+    written = (
         version.id for version in core.holdings.get_all(newest, Actuation) if version.body.intent == first.id
     )
-    return {*first.body.inputs(), *made}
+    return {*first.body.inputs(), *written}
 
 
 def observed_hint(core: CoalitionCore, asset: str) -> str:
@@ -485,7 +487,7 @@ def input_hint(
         return observed
     known = [head.partition for head in standing_heads(core, asset, realm=realm)]
     if known:
-        listed = first_of([repr(each) for each in known])
+        listed = first_of([repr(key) for key in known])
         first = "; materialize this one under governance first" if partition else ""
         return f"known partitions are {listed}{first}"
     if is_previewed(core, asset):
@@ -494,8 +496,8 @@ def input_hint(
         return "its writer has left the coalition: have the members admit it again, or use other inputs"
     if core.holdings.epoch.writer_of(asset) != core.identity.member:
         return "start the node of its writer, or have the writer materialize it under governance"
-    own = [each for each in (asset, *others) if core.holdings.epoch.writer_of(each) == core.identity.member]
-    name = word(",".join(named_here(core, each) for each in own))
+    own = [name for name in (asset, *others) if core.holdings.epoch.writer_of(name) == core.identity.member]
+    name = word(",".join(named_here(core, name) for name in own))
     return (
         "materialize it in a governed step first; a Dagster project can also bring its data in with `comity adopt"
         f" {name} --file FILE`"

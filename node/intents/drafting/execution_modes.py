@@ -78,12 +78,12 @@ def draft_least_harmful(
             return ChosenDraft(drafted, way, tuple(decode_state(asked.state).ways))
     granted = foreseen(core, form.context, tier)
     outcomes: dict[Way, WayTried] = {
-        way: lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted) for way in ways
+        way: lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted) for way in ways
     }
     chosen = _choice(tuple(drafts), outcomes)
     tried = tuple(
-        WayTried(way, said.outcome, chosen=way == chosen, causes=said.causes, needs=said.needs)
-        for way, said in outcomes.items()
+        WayTried(way, trial.outcome, chosen=way == chosen, causes=trial.causes, needs=trial.needs)
+        for way, trial in outcomes.items()
     )
     return ChosenDraft(drafts[chosen], chosen, tried)
 
@@ -97,7 +97,7 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
     named = [
         ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
     ]
-    ways = tuple[Way, ...](w for w in named[0] if all(w in each for each in named)) if named else _STAGED
+    ways = tuple[Way, ...](w for w in named[0] if all(w in served for served in named)) if named else _STAGED
     if not ways:
         names = " and ".join(core.name for core in shares)
         raise Refused(
@@ -113,8 +113,8 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
         drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
         granted = foreseen(core, share.context)
         for way in ways:
-            said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted)
-            outcomes[way] = min(outcomes[way], said, key=lambda trial: _RISING.index(trial.outcome))
+            foresight = lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted)
+            outcomes[way] = min(outcomes[way], foresight, key=lambda trial: _RISING.index(trial.outcome))
     return _choice(ways, outcomes)
 
 
@@ -159,7 +159,7 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     purpose, named = purpose_of(core, form.purpose or defaults.purpose), _ways_named(core, form, defaults)
     if not named:
         return _STAGED
-    serving = {way for way in named[0] if all(way in each for each in named)}
+    serving = {way for way in named[0] if all(way in allowed for allowed in named)}
     # A step with an external effect has it in every way: a dry run would send the message, too.
     able = all(output.isolates and not output.external_effect for output in form.outputs)
     whole = (
@@ -195,23 +195,23 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     return ways[-1]
 
 
-def _foreseen(core: CoalitionCore, way: Way, drafted: Draft, granted: AssumedNeeds) -> WayTried:
+def _try_way(core: CoalitionCore, way: Way, drafted: Draft, granted: AssumedNeeds) -> WayTried:
     """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
     judgement = judge(replace(case_of(core, drafted), granted=granted))
     if isinstance(judgement, Fault):
         return WayTried(way, "defer", causes=[TermForm(judgement.code, message=judgement.detail)])
-    outcomes = [each.outcome for each in judgement.classes]
+    outcomes = [judged.outcome for judged in judgement.classes]
     needs = union(*(outcome.needs for outcome in outcomes))
-    said: WayOutcome = outcome_of(judgement)
-    causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), said)
-    if said == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
-        said = "confirm"
-    return WayTried(way, said, causes=causes, needs=[need_form(need) for need in needs])
+    verdict: WayOutcome = outcome_of(judgement)
+    causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), verdict)
+    if verdict == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
+        verdict = "confirm"
+    return WayTried(way, verdict, causes=causes, needs=[need_form(need) for need in needs])
 
 
 def outcome_of(judgement: Judgement) -> Literal["execute", "restrict", "defer", "refuse"]:
     """The outcome for the whole step. It is `restrict` if only a part of the outputs may be made."""
-    modes = [each.outcome.mode for each in judgement.classes]
+    modes = [judged.outcome.mode for judged in judgement.classes]
     if all(mode is Mode.EXECUTE for mode in modes):
         return "execute"
     if any(mode.rank >= Mode.RESTRICT.rank for mode in modes):

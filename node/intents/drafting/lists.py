@@ -41,59 +41,61 @@ def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
     # An answer is made from the rows that the lists of its extract have left.
     names |= {asset: sorted(set[str]().union(*names.values())) for asset in names if is_answer(asset)}
     known = names.keys() | {asset_id(core, entry.asset) for entry in form.inputs}
-    new = sorted({name for some in names.values() for name in some if asset_id(core, name) not in known})
+    new = sorted({name for lists in names.values() for name in lists if asset_id(core, name) not in known})
     outputs = [
-        each
-        if each.reads is None
-        else replace(each, reads=list(dict.fromkeys([*each.reads, *names[asset_id(core, each.asset)]])))
-        for each in form.outputs
+        output
+        if output.reads is None
+        else replace(output, reads=list(dict.fromkeys([*output.reads, *names[asset_id(core, output.asset)]])))
+        for output in form.outputs
     ]
     return replace(form, inputs=[*form.inputs, *map(InputForm, new)], outputs=outputs)
 
 
 def _lists_by_output(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
     """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
-    policies = (policy for each in core.coalitions.with_copy(core) for policy in each.policies)
-    bundles = [each for each in policies if "_listed" in each.policy.rules]
-    made = assets_made(core, form).values() if bundles else ()
-    return {asset: sorted({name for each in bundles for name in _lists_of(each, asset)}) for asset in made}
+    policies = (policy for holder in core.coalitions.with_copy(core) for policy in holder.policies)
+    bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
+    assets = assets_made(core, form).values() if bundles else ()
+    return {
+        asset: sorted({name for bundle in bundles for name in _lists_of(bundle, asset)}) for asset in assets
+    }
 
 
 def _lists_of(bundle: CompiledPolicy, asset: str) -> set[str]:
-    return {str(each.parameters["list"]) for each in list_obligations(bundle, asset)}
+    return {str(term.parameters["list"]) for term in list_obligations(bundle, asset)}
 
 
 def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
     """The obligations with a list that the rules of a policy can put on an asset."""
     rule = bundle.rule_for(asset)
-    found = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    demands = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
     return [
-        each for each, written in found if possible_for((asset, source_of(asset) or asset), written.policy)
+        term for term, written in demands if possible_for((asset, source_of(asset) or asset), written.policy)
     ]
 
 
 @lru_cache(maxsize=16)
 def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
     """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
-    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
+    policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
     for demand in obligations_of(policy.rules, PolicyNames.of(policy, None)):
         name = demand.obligation.parameters.get("list")
         if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):
-            found.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
-    return found
+            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
+    return lists
 
 
 def list_read(
     core: CoalitionCore, intent: bytes, name: str
 ) -> tuple[CoalitionCore, VerifiedRecord[Actuation]] | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, found = asset_id(core, name), dict[str, tuple[CoalitionCore, VerifiedRecord[Actuation]]]()
+    asset, by_partition = asset_id(core, name), dict[str, tuple[CoalitionCore, VerifiedRecord[Actuation]]]()
     for holder, intent_id in together(core, intent):
         asked = holder.holdings.get(intent_id, Intent)
-        for made in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
-            if made.body.asset == asset:
-                found[made.body.partition] = holder, made
-    return found.get("") if len(found) == 1 else None
+        for version in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
+            if version.body.asset == asset:
+                by_partition[version.body.partition] = holder, version
+    return by_partition.get("") if len(by_partition) == 1 else None
 
 
 def require_periods_known(core: CoalitionCore) -> None:
@@ -103,8 +105,8 @@ def require_periods_known(core: CoalitionCore) -> None:
         Refused: `crossing_not_possible`.
     """
     if core.holdings.edition < Edition.FOURTH:
-        said = f"a rule with `{PERIOD}` applies to these data, and the rules of {core.name} cannot put them out of date"
-        raise Refused("crossing_not_possible", said, 409, upgrade_hint(core.name))
+        text = f"a rule with `{PERIOD}` applies to these data, and the rules of {core.name} cannot put them out of date"
+        raise Refused("crossing_not_possible", text, 409, upgrade_hint(core.name))
 
 
 def require_lists_of_step(
@@ -123,12 +125,15 @@ def require_lists_of_step(
         return
     realm = realm_foreseen(core, form.credential, form.ticket)
     if not is_restored:
-        if unrecorded(core, (name for some in names.values() for name in some), realm):
+        if unrecorded(core, (name for lists in names.values() for name in lists), realm):
             require_lists(core, lists_named(core, obligations) - names.keys(), realm)
         return
     slots = ((asset_id(core, version.asset), version.partition) for version in form.inputs)
     versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
-    applied = applied_to(core, (made for version in versions if version for made in version.records.values()))
-    lists, made = lists_named(core, (*applied, *obligations)), {asset_id(core, o.asset) for o in form.outputs}
+    applied = applied_to(core, (twin for version in versions if version for twin in version.records.values()))
+    lists, outputs = (
+        lists_named(core, (*applied, *obligations)),
+        {asset_id(core, o.asset) for o in form.outputs},
+    )
     # The step that makes a list again may read a table to which the list was applied.
-    require_lists(core, lists - made if len(made) == 1 else lists, realm)
+    require_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

@@ -26,15 +26,15 @@ def common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> 
     The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
     """
     known = [_purposes_named(core) for core in cores]
-    only = (next(iter(each)) for each in known if len(each) == 1)
-    fits = default and all(default in each for each in known[:1] if each)
+    only = (next(iter(names)) for names in known if len(names) == 1)
+    fits = default and all(default in names for names in known[:1] if names)
     purpose = named or (default if fits else next(only, default))
-    return purpose, any(purpose in each for each in known)
+    return purpose, any(purpose in names for names in known)
 
 
 def _purposes_named(core: CoalitionCore) -> set[str]:
     """The purposes that the policies in force list."""
-    return {each.name for bundle in core.policies for each in bundle.policy.purposes}
+    return {purpose.name for bundle in core.policies for purpose in bundle.policy.purposes}
 
 
 def require_purpose(
@@ -61,11 +61,11 @@ def require_purpose(
     try:
         msgspec.convert(purpose, Code, strict=True)
     except msgspec.ValidationError as exc:
-        said = (
+        message = (
             f"{purpose!r:.80} is not a purpose: write lower-case letters, digits and underscores, as the policy "
             "names it"
         )
-        raise Refused("form_invalid", said, 422) from exc
+        raise Refused("form_invalid", message, 422) from exc
     known = sorted(_purposes_named(core))
     if core.holdings.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
         return

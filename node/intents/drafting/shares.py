@@ -32,8 +32,8 @@ def is_under_observation(core: CoalitionCore, form: StepForm) -> bool:
         return False
     require_open(core, form)
     present = core.coalitions.present()
-    enforcing = [each for each in present if not is_observed(each, form)]
-    return enforcing != present and not any(is_governed(each, form) for each in enforcing)
+    enforcing = [coalition for coalition in present if not is_observed(coalition, form)]
+    return enforcing != present and not any(is_governed(coalition, form) for coalition in enforcing)
 
 
 def shares(
@@ -74,7 +74,8 @@ def shares_in_one_way(
     if realm := realm_of(way):
         forms = shares(cores, form, defaults, realm)
     return {
-        each: replace(share, way=way) if isinstance(share, Share) else share for each, share in forms.items()
+        decider: replace(share, way=way) if isinstance(share, Share) else share
+        for decider, share in forms.items()
     }
 
 
@@ -93,7 +94,7 @@ def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> li
     # An intent is found again only by a step that is equal in all of its coalitions.
     equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
     drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
-    return [replace(p, chosen=replace(p.chosen, draft=each)) for p, each in zip(parts, drafts, strict=True)]
+    return [replace(p, chosen=replace(p.chosen, draft=draft)) for p, draft in zip(parts, drafts, strict=True)]
 
 
 def lacking_inputs(

@@ -84,12 +84,12 @@ class AuditModeCounter:
         if not form.outputs:
             return
         if is_governed(core, form):
-            found = _foreseen(core, form, defaults_in(core, defaults), frozenset(reachable))
+            by_asset = _reasons_by_asset(core, form, defaults_in(core, defaults), frozenset(reachable))
         else:
             declared = {
-                asset_id(core, each.asset): (each.columns or [])[:COLUMNS_KEPT_MAX] for each in form.outputs
+                asset_id(core, out.asset): (out.columns or [])[:COLUMNS_KEPT_MAX] for out in form.outputs
             }
-            found = {
+            by_asset = {
                 asset: [Seen(UNGOVERNED, TermForm(""), unclassed=declared[asset])]
                 for asset in _made_by(core, form)
             }
@@ -100,7 +100,7 @@ class AuditModeCounter:
         partitions = Counter(asset_id(core, output.asset) for output in form.outputs)
         with core.store.batch():
             _note_time(core, now)
-            for asset, reasons in found.items():
+            for asset, reasons in by_asset.items():
                 self._is_new(form.run, asset)
                 known = {row.reason: seen_in(row) for row in core.store.observations(asset)}
                 for seen in reasons:
@@ -166,11 +166,11 @@ def _note_time(core: CoalitionCore, now: int) -> None:
 
 def _made_by(core: CoalitionCore, form: StepForm) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
-    names = {asset_id(core, each.asset) for each in form.outputs}
+    names = {asset_id(core, output.asset) for output in form.outputs}
     return sorted(name for name in names if len(name) <= NAME_BYTES_MAX)
 
 
-def _foreseen(
+def _reasons_by_asset(
     core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: frozenset[str]
 ) -> dict[str, list[Seen]]:
     """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
@@ -179,21 +179,21 @@ def _foreseen(
     others = [entry for entry in form.inputs if asset_id(core, entry.asset) not in observed]
     missing = not_made(core, replace(form, inputs=others))
     supposed = {**dict.fromkeys(missing), **observed}
-    common = [_lacking(core, form, *each) for each in sorted(missing.items())[:1]]
-    found: dict[str, list[Seen]] = {}
+    common = [_missing_input_reason(core, form, *lack) for lack in sorted(missing.items())[:1]]
+    judged: dict[str, list[Seen]] = {}
     try:
-        found = _judged(core, form, defaults, reachable, supposed, common)
+        judged = _judged(core, form, defaults, reachable, supposed, common)
         kept = [replace(output, reversible=True, isolates=True) for output in form.outputs]
-        if kept != form.outputs and any(seen.cause.code for reasons in found.values() for seen in reasons):
+        if kept != form.outputs and any(seen.cause.code for reasons in judged.values() for seen in reasons):
             with contextlib.suppress(Refused):
                 other = _judged(core, replace(form, outputs=kept), defaults, reachable, supposed, common)
-                found = {asset: _helped(reasons, other[asset]) for asset, reasons in found.items()}
+                judged = {asset: _with_advice(reasons, other[asset]) for asset, reasons in judged.items()}
     except Refused as exc:
         outcome = "defer" if exc.code in WAITING else "refuse"
         cause = TermForm(exc.code, message=exc.message[:WORDS_MAX])
         common.append(Seen(outcome, cause, hint=exc.hint[:WORDS_MAX]))
     inputs = sorted(observed)[:INPUTS_KEPT_MAX]
-    own = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
+    in_own_store = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
     made_from = {name: _made_from(core, form, name) for name in inputs}
     return {
         asset: [
@@ -201,9 +201,9 @@ def _foreseen(
                 seen,
                 inputs=inputs,
                 of_others=[name for name in inputs if asset not in made_from[name]],
-                own_store=asset in own,
+                own_store=asset in in_own_store,
             )
-            for seen in found.get(asset, common)
+            for seen in judged.get(asset, common)
         ]
         for asset in _made_by(core, form)
     }
@@ -214,31 +214,31 @@ def _made_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for output in form.outputs:
         # An output that names no inputs is made from all of them.
-        for read in {name} if output.reads is None else {asset_id(core, each) for each in output.reads}:
+        for read in {name} if output.reads is None else {asset_id(core, source) for source in output.reads}:
             readers[read].add(asset_id(core, output.asset))
-    found, waiting = set[str](), [name]
+    derived, waiting = set[str](), [name]
     while waiting:
-        below = readers[waiting.pop()] - found
-        found |= below
+        below = readers[waiting.pop()] - derived
+        derived |= below
         waiting += below
-    return found
+    return derived
 
 
-def _lacking(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
+def _missing_input_reason(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
     """The reason that an input has no lineage, and was not made under observation either."""
     first, count = partitions[0], len(partitions)
     slots = f"{asset}@{first}" if first else asset
-    said = f"{slots} has no lineage"
+    message = f"{slots} has no lineage"
     if count > 1:
-        said = f"{count} partitions of {asset}, such as {first}, have no lineage"
-    cause = TermForm("input_without_lineage", {"asset": asset, "partition": first}, message=said)
+        message = f"{count} partitions of {asset}, such as {first}, have no lineage"
+    cause = TermForm("input_without_lineage", {"asset": asset, "partition": first}, message=message)
     if core.holdings.epoch.writer_of(asset) == core.identity.member:
         return Seen("defer", cause)
     realm = realm_foreseen(core, form.credential, form.ticket)
     return Seen("defer", cause, hint=input_hint(core, asset, realm))
 
 
-def _helped(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
+def _with_advice(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
     """The reasons against an asset, with advice for each that a store of versions would solve."""
     left = {seen.reason for seen in in_versions}
     return [seen if seen.reason in left else msgspec.structs.replace(seen, hint=_STORE) for seen in reasons]
@@ -272,7 +272,7 @@ def _judged(
         )
         common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
     reads_governed = is_governed(core, replace(form, outputs=[]))
-    found: dict[str, list[Seen]] = {}
+    by_asset: dict[str, list[Seen]] = {}
     for group, judged_class in zip(case.intent.body.classes, judgement.classes, strict=True):
         restrictions = union(judged_class.state.restrictions, judged_class.outcome.obligations)
         state = encode(msgspec.structs.replace(judged_class.state, restrictions=restrictions))
@@ -281,10 +281,10 @@ def _judged(
             Seen("execute" if covered else UNGOVERNED, TermForm(""))
         ]
         unclassed = _unclassed(case, group, judged_class)
-        found[group.asset] = [
+        by_asset[group.asset] = [
             msgspec.structs.replace(seen, state=state, unclassed=unclassed) for seen in reasons
         ]
-    return found
+    return by_asset
 
 
 def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:

@@ -67,25 +67,25 @@ def remember(
     Returns the run that waits for the same already, if nobody started this one by hand. Then this one is not to be
     held.
     """
-    said = list(answers)
+    answered = list(answers)
     known, origin = held_run(core, form.run), form.continues or form.run
     whose = frozenset((origin, *form.resumes))
     before = _intents(known.steps) if known is not None else frozenset[str]()
-    now = frozenset(each.intent for _, each in said if each.intent)
-    if not form.holds or all(each.outcome not in UNSETTLED for _, each in said):
+    now = frozenset(reply.intent for _, reply in answered if reply.intent)
+    if not form.holds or all(reply.outcome not in UNSETTLED for _, reply in answered):
         store_of_runs(core).forget_run(form.run)
         withdraw_unwanted(core, whose, before - now)
         return ""
     since = known.since if known is not None else core.clock.now()
-    same = _sameness(form, said)
+    same = _sameness(form, answered)
     other = _waits_for_the_same(core, form, same, since, known) if form.recurring else ""
     if other:
         store_of_runs(core).forget_run(form.run)
         withdraw_unwanted(core, whose, before | now)
         return other
     realm = realm_foreseen(core, form.credential, form.ticket)
-    steps = [_step(core, unit, each, realm) for unit, each in said if each.outcome != "ungoverned"]
-    makes = {asset_id(core, made.asset) for unit in (*form.steps, *form.later) for made in unit.outputs}
+    steps = [_step(core, unit, reply, realm) for unit, reply in answered if reply.outcome != "ungoverned"]
+    makes = {asset_id(core, output.asset) for unit in (*form.steps, *form.later) for output in unit.outputs}
     # Somebody may sign while the run is asked for without a ticket.
     ticket = known.ticket if known is not None and len(known.ticket) > len(form.ticket) else ""
     purposes = {unit.purpose or form.purpose for unit in (*form.steps, *form.later)}
@@ -206,7 +206,7 @@ def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) 
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]] for u in (*form.steps, *form.later)
     ]
     read = [[i.asset, i.partition] for u in form.steps for i in u.inputs]
-    waits = [[unit.step, each.intent] for unit, each in answers if each.outcome in UNSETTLED]
+    waits = [[unit.step, reply.intent] for unit, reply in answers if reply.outcome in UNSETTLED]
     whose = [form.job, form.code, form.configuration, form.purpose, form.credential, form.ticket]
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
@@ -221,7 +221,7 @@ def _step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: st
         {"asset": asset, "items": len(partitions), "partitions": partitions[:PARTITIONS_LISTED_MAX]}
         for asset, partitions in sorted(slots.items())
     ]
-    read = ((each.asset, each.partition) for each in unit.inputs)
+    read = ((entry.asset, entry.partition) for entry in unit.inputs)
     lacks = lacking_inputs(core, read, realm, columns_made(core, unit.outputs))
     return HeldStep(
         unit.step, "", assets, answer.outcome, answer.causes, lacks[:LACKING_MAX], realm, unit.purpose
@@ -242,16 +242,19 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
     held = held_in(row)
     if held.ticket:
         return RunStanding(run, "ready", ticket=held.ticket)
-    if any(_is_lost(core, each) for each in held.steps):
+    if any(_is_lost(core, step) for step in held.steps):
         return RunStanding(run, "unknown")
-    steps = {each.step: at_launch(core, _said(core, each), has_device=held.has_device) for each in held.steps}
-    if any(WITHDRAWN in said.causes for said in steps.values()):
+    steps = {
+        step.step: at_launch(core, _answer_to(core, step), has_device=held.has_device) for step in held.steps
+    }
+    if any(WITHDRAWN in reply.causes for reply in steps.values()):
         return RunStanding(run, "withdrawn", steps)
     if any(
-        _is_here(core, each) or _is_overtaken(core, each) or _is_observed(core, each) for each in held.steps
+        _has_new_input(core, step) or _is_overtaken(core, step) or _is_observed(core, step)
+        for step in held.steps
     ):
         return RunStanding(run, "ready", steps)
-    waits = any(said.outcome in UNSETTLED for said in steps.values())
+    waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 
@@ -270,44 +273,48 @@ def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> S
 
 def _is_lost(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
-    lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.tracked(own) is None)
+    lost = (
+        holder.store.intent(own)
+        for holder, own in _linked(core, step)
+        if holder.requester.tracked(own) is None
+    )
     return any(row is None or row.status != "withdrawn" for row in lost)
 
 
-def _asked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
+def _linked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
     return together(core, bytes.fromhex(step.intent)) if step.intent else []
 
 
-def _said(core: CoalitionCore, step: HeldStep) -> StepAnswer:
+def _answer_to(core: CoalitionCore, step: HeldStep) -> StepAnswer:
     if not step.intent:
         return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
-    if any(each.requester.tracked(own) is None for each, own in _asked(core, step)):
+    if any(holder.requester.tracked(own) is None for holder, own in _linked(core, step)):
         # It was withdrawn in a process before this one.
         return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
     return answer(core, bytes.fromhex(step.intent))
 
 
-def _is_here(core: CoalitionCore, step: HeldStep) -> bool:
+def _has_new_input(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether an input that a step lacked is known now."""
     return bool(step.lacks) and len(lacking_inputs(core, step.lacks, step.realm)) < len(step.lacks)
 
 
 def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
-    tracked_intents = ((each, each.requester.tracked(own)) for each, own in _asked(core, step))
+    tracked_intents = ((holder, holder.requester.tracked(own)) for holder, own in _linked(core, step))
     return any(
-        is_overtaken(each, tracked.intent)
-        for each, tracked in tracked_intents
+        is_overtaken(holder, tracked.intent)
+        for holder, tracked in tracked_intents
         if tracked is not None and tracked.standing in UNDECIDED
     )
 
 
 def _is_observed(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether everything that a step makes is under observation now, so that it need not wait any more."""
-    intents = (each.holdings.get(own, Intent) for each, own in _asked(core, step))
+    intents = (holder.holdings.get(own, Intent) for holder, own in _linked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
-    made = slots or [str(each["asset"]) for each in step.assets]
-    return bool(made) and all(map(core.observed().covers, made))
+    outputs = slots or [str(entry["asset"]) for entry in step.assets]
+    return bool(outputs) and all(map(core.observed().covers, outputs))
 
 
 def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:

@@ -161,9 +161,9 @@ def submit_unit(
 
     def answered() -> StepAnswer:
         nonlocal asked
-        if asked.context is not None and any(has_device(each, asked.context) for each in core.coalitions):
+        if asked.context is not None and any(has_device(other, asked.context) for other in core.coalitions):
             # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
-            everybody = frozenset(name for each in core.coalitions for name in each.holdings.epoch.members)
+            everybody = frozenset(name for other in core.coalitions for name in other.holdings.epoch.members)
             if explain_unit(core, form, unit, defaults, everybody).outcome in PERMITTED:
                 return UNGOVERNED
             asked = replace(asked, context=replace(asked.context, device=""))
@@ -173,13 +173,13 @@ def submit_unit(
         )
         if known is None or parts[0].core.requester.tracked(known.intent) is None:
             return submit(core, asked, defaults)
-        said = answer(core, known.intent)
+        refusal = answer(core, known.intent)
         term = TermForm(
             "refused_before",
             {"until": known.until},
             message="an equal step was refused before; it is asked for again later, or when its evidence changes",
         )
-        return replace(said, causes=[*said.causes, term])
+        return replace(refusal, causes=[*refusal.causes, term])
 
     return _as_answer(answered)
 
@@ -228,7 +228,7 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding:
                 steps[row.step] = answer(coalition, row.intent)
     if not steps:
         return RunStanding(run, "unknown")
-    waits = any(said.outcome in UNSETTLED for said in steps.values())
+    waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 
