@@ -19,8 +19,8 @@ from comity.protocol.exchange.frames import AskStatementFrame, StatementFrame, d
 
 async def statement_shown(service: Service, intent: bytes) -> Any:
     """The field `statement` for the view of an intent; empty if there is none."""
-    found = await _statement_of(service, intent)
-    return {"statement": {"salt": found.salt.hex(), "text": found.text}} if found is not None else {}
+    sql = await _statement_of(service, intent)
+    return {"statement": {"salt": sql.salt.hex(), "text": sql.text}} if sql is not None else {}
 
 
 async def _statement_of(service: Service, intent: bytes) -> Statement | None:
@@ -36,7 +36,9 @@ async def _statement_of(service: Service, intent: bytes) -> Statement | None:
         )
         return request.statement if request is not None else None
     try:
-        said = decode_answer(await service.answer_of(asked.member, encode_frame(AskStatementFrame(intent))))
+        frame = decode_answer(await service.answer_of(asked.member, encode_frame(AskStatementFrame(intent))))
     except DecodeError:
         return None
-    return said.statement if isinstance(said, StatementFrame) and said.statement.digest() == digest else None
+    return (
+        frame.statement if isinstance(frame, StatementFrame) and frame.statement.digest() == digest else None
+    )

@@ -94,7 +94,7 @@ def admit_unharmed(holdings: Holdings, offered: list[SignedRecord], source: str)
         except Exception:
             log.exception("record_unbearable", record=record.id.hex(), member=record.header.member)
     # Records that the first try admitted are held already, and have to be stored, too.
-    held = (found for record in offered if (found := holdings.peek(record.id)) is not None)
+    held = (verified for record in offered if (verified := holdings.peek(record.id)) is not None)
     admitted = {r.id: r for r in (*held, *(a for part in parts for a in part.admitted))}
     return Admission(
         tuple(admitted.values()),

@@ -38,10 +38,10 @@ from comity.protocol.writing.verified import VerifiedRecord
 
 def set_back(renewing: str) -> Refused:
     """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
-    said = (
+    text = (
         "this node signs nothing, because its disk was set back: its store lacks records that it has signed"
     )
-    return Refused("store_set_back", said, 409, f"have the operator run `{renewing}`, and restart the node")
+    return Refused("store_set_back", text, 409, f"have the operator run `{renewing}`, and restart the node")
 
 
 class BaseCore(ABC):
@@ -102,7 +102,7 @@ class BaseCore(ABC):
     @property
     def is_set_back(self) -> bool:
         """Whether a log of this node shows that its disk was set back. All of its coalitions share the disk."""
-        return self.was_set_back or any(each.log.is_set_back for each in self.coalitions)
+        return self.was_set_back or any(core.log.is_set_back for core in self.coalitions)
 
     def require_signing(self) -> None:
         """Check that the node may sign. Its keys do so before each signature, so tasks ask `is_set_back` first.
@@ -123,12 +123,12 @@ class BaseCore(ABC):
         """Send records to other members at once: to some of them, or to all."""
         named = members if members is not None else self.holdings.epoch.members
         if others := tuple(sorted(set(named) - {self.identity.member})):
-            for some in in_frames(record.encoded() for record in records):
-                self.outbox.append(OutgoingOffer(encode_frame(OfferFrame(records=some)), others))
+            for portion in in_frames(record.encoded() for record in records):
+                self.outbox.append(OutgoingOffer(encode_frame(OfferFrame(records=portion)), others))
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
-        found = self.store.get([record_id])
-        return found[0] if found else None
+        records = self.store.get([record_id])
+        return records[0] if records else None
 
     def _load_slot(self, slot: Slot) -> list[SignedRecord]:
         return self.store.about(slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
@@ -195,17 +195,17 @@ class Coalitions(Generic[C]):
                     raise coalition.refusal(asset)
 
     def beside(self, core: C) -> list[C]:
-        return [each for each in self._cores if each.coalition != core.coalition]
+        return [other for other in self._cores if other.coalition != core.coalition]
 
     def with_copy(self, core: C) -> list[C]:
         """All cores, with `core` in the place of the one that it may be a copy of."""
-        return [core if each.coalition == core.coalition else each for each in self._cores]
+        return [core if other.coalition == core.coalition else other for other in self._cores]
 
     def present(self) -> list[C]:
         """The cores of the coalitions that the organization takes part in, or else all."""
         if not self.are_several:
             return self._cores
-        return [each for each in self._cores if self.part_in(each) == "member"] or self._cores
+        return [core for core in self._cores if self.part_in(core) == "member"] or self._cores
 
     def successor_of(self, core: C) -> C | None:
         """The coalition that was founded to take the place of another."""
@@ -232,7 +232,7 @@ class Coalitions(Generic[C]):
     def domains(self) -> set[str]:
         """The domains in which members of any of the coalitions write assets, or wrote them."""
         known = {domain for core in self._cores for domain in core.holdings.domains}
-        return known.union(*(each.domains for each in self.out))
+        return known.union(*(coalition.domains for coalition in self.out))
 
     def belonging(self, core: C) -> HomeCoalition:
         return HomeCoalition(core.name, core.coalition.hex(), self.part_in(core))
@@ -241,7 +241,7 @@ class Coalitions(Generic[C]):
         """The core that holds a record."""
         if not self.are_several or otherwise.store.holds([record]):
             return otherwise
-        return next((each for each in self.beside(otherwise) if each.store.holds([record])), otherwise)
+        return next((core for core in self.beside(otherwise) if core.store.holds([record])), otherwise)
 
     def versions_in(self, slot: Slot) -> list[tuple[C, VerifiedRecord[Actuation]]]:
         """The records of one version, each with the core that holds it."""
@@ -250,20 +250,20 @@ class Coalitions(Generic[C]):
             for core in self._cores
             for i in sorted(core.holdings.promoted_in(slot))
         )
-        return [(core, made) for core, made in held if made is not None]
+        return [(core, version) for core, version in held if version is not None]
 
-    def twins(self, core: C, made: VerifiedRecord[Actuation]) -> list[tuple[C, VerifiedRecord[Actuation]]]:
+    def twins(self, core: C, version: VerifiedRecord[Actuation]) -> list[tuple[C, VerifiedRecord[Actuation]]]:
         """The records of a version of this organization in the other coalitions that it takes part in."""
-        slot = slot_of(made) if self.are_several and made.member == core.identity.member else None
-        found = self.versions_in(slot) if slot is not None else []
+        slot = slot_of(version) if self.are_several and version.member == core.identity.member else None
+        versions = self.versions_in(slot) if slot is not None else []
         return [
-            (other, twin) for other, twin in found if other is not core and self.part_in(other) == "member"
+            (other, twin) for other, twin in versions if other is not core and self.part_in(other) == "member"
         ]
 
 
 def _stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
     """All commits for an epoch. A member may have signed more of them than one query returns."""
-    found = store.about(epoch, "commit")
-    while found:
-        yield from found
-        found = store.about(epoch, "commit", after=found[-1].id)
+    page = store.about(epoch, "commit")
+    while page:
+        yield from page
+        page = store.about(epoch, "commit", after=page[-1].id)

@@ -52,20 +52,20 @@ def statements_for(
     core: BaseCore, assets: str, most: int, member: str | None = None
 ) -> list[VerifiedRecord[Observation]]:
     """The newest statements with exactly this pattern of assets, or with any if it is empty."""
-    found = core.store.about(_subject(assets), member=member, limit=STATEMENTS_READ_MAX)
-    found.sort(key=lambda statement: (statement.header.at, statement.id), reverse=True)
-    return core.holdings.get_all((each.id for each in found[:most]), Observation)
+    statements = core.store.about(_subject(assets), member=member, limit=STATEMENTS_READ_MAX)
+    statements.sort(key=lambda statement: (statement.header.at, statement.id), reverse=True)
+    return core.holdings.get_all((record.id for record in statements[:most]), Observation)
 
 
 def offer_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iterable[str]) -> None:
     """Offer those of some records that are statements in force. A member may not have their withdrawal yet."""
     holdings, now = core.holdings, core.clock.now()
     usable = {
-        each.id: each.record
-        for each in records
-        if is_statement(each, now)
-        and not holdings.adverse_about({each.id})
-        and not any(map(holdings.sets_aside, (each.id, each.authority or b"")))
+        record.id: record.record
+        for record in records
+        if is_statement(record, now)
+        and not holdings.adverse_about({record.id})
+        and not any(map(holdings.sets_aside, (record.id, record.authority or b"")))
     }
     core.offer(list(usable.values())[:RELIED_MAX], members)
 
@@ -73,11 +73,11 @@ def offer_statements(core: BaseCore, records: Iterable[AnyRecord], members: Iter
 def offer_lacking(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
     """If an own vote needs a review, offer the requester the statements about its code that its ask did not bring."""
     if CODE_REVIEW.encode() in (vote.body_bytes or b""):
-        brought = {each.id for each in attached}
+        brought = {record.id for record in attached}
         for intent in core.holdings.get_all(vote.header.subject, Intent):
             sources = {group.source for group in intent.body.classes if group.source is not None}
-            held = (each for source in sorted(sources) for each in core.holdings.about(source))
-            offer_statements(core, (each for each in held if each.id not in brought), (intent.member,))
+            held = (record for source in sorted(sources) for record in core.holdings.about(source))
+            offer_statements(core, (record for record in held if record.id not in brought), (intent.member,))
 
 
 def lists_given(given: SourcesForm) -> dict[str, Lists]:
@@ -85,7 +85,7 @@ def lists_given(given: SourcesForm) -> dict[str, Lists]:
 
     @cache
     def digest(position: int) -> str:
-        return list_digest({path: bytes.fromhex(each) for path, each in given.lists[position].items()}).hex()
+        return list_digest({path: bytes.fromhex(text) for path, text in given.lists[position].items()}).hex()
 
     return {name: {digest(at): given.lists[at] for at in places} for name, places in given.assets.items()}
 
@@ -127,5 +127,5 @@ def files_in(core: BaseCore, lists: Lists, without: Iterable[str] = ()) -> dict[
 
 def statements_about(core: BaseCore, source: bytes) -> list[VerifiedRecord[Observation]]:
     """The statements about a source, also those that have ended, the newest first."""
-    found = [each for each in only(Observation, core.holdings.about(source)) if is_statement(each, 0)]
-    return sorted(found, key=lambda statement: (statement.header.at, statement.id), reverse=True)
+    held = [record for record in only(Observation, core.holdings.about(source)) if is_statement(record, 0)]
+    return sorted(held, key=lambda statement: (statement.header.at, statement.id), reverse=True)

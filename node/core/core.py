@@ -182,7 +182,7 @@ class CoalitionCore(BaseCore):
 
     def maintain(self) -> None:
         """Do the maintenance of the store. It takes time, so call it between requests."""
-        if not any(each.unsettled for each in self.coalitions) and not self.holdings.acknowledged.owes:
+        if not any(core.unsettled for core in self.coalitions) and not self.holdings.acknowledged.owes:
             self._verified.follow(len(self.holdings.state), self._is_verified)
         if self.clock.monotonic() >= self._lets_go_at:
             self._lets_go_at = self.clock.monotonic() + UNUSED_S
@@ -232,13 +232,13 @@ class CoalitionCore(BaseCore):
         - records about versions that were found wrong, a few at a time.
         """
         author, now = self.identity.author, self.clock.now()
-        said = (
+        owed = (
             *_proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
             *aftermath_to_publish(self, self.may_roll_back_to),
         )
-        if said:
-            self.publish(said)
+        if owed:
+            self.publish(owed)
         self.choosing.go_on(self.voter, self.take_epoch)
         if self.unsettled and self.holdings.governance() is not None:
             self.outbox.append(Wake(self.clock.seconds()))
@@ -248,11 +248,11 @@ class CoalitionCore(BaseCore):
     def vote_for_self(self, asked: OutgoingAsk) -> None:
         """Judge an ask of this node. Its organization votes like any other member, but without the network."""
         with self.store.batch():
-            said = self.judge(AskArrived(asked.ask, asked.attached))
-            if isinstance(said, SignedRecord):
-                self.request(VoteArrived(asked.ask.id, said))
-            elif isinstance(said, DeclineFrame):
-                self.request(VoterAbstained(self.identity.member, asked.ask.id, said.code, said.missing))
+            answer = self.judge(AskArrived(asked.ask, asked.attached))
+            if isinstance(answer, SignedRecord):
+                self.request(VoteArrived(asked.ask.id, answer))
+            elif isinstance(answer, DeclineFrame):
+                self.request(VoterAbstained(self.identity.member, asked.ask.id, answer.code, answer.missing))
 
     def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
         """Judge an ask. The vote and the records that it rests on are stored before the vote is returned."""
@@ -403,16 +403,16 @@ class CoalitionCore(BaseCore):
         kept = [record.record for record in admission.admitted]
         # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
         held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
-        made = {record.id: record for record in (*admission.admitted, *held) if record is not None}
+        arrived = {record.id: record for record in (*admission.admitted, *held) if record is not None}
         heads: list[Head] = []
-        if kept or made:
+        if kept or arrived:
             durable = durable or any(record.is_adverse() for record in admission.admitted)
-            heads = list(heads_among(self.holdings, self.coalition, made.values()))
+            heads = list(heads_among(self.holdings, self.coalition, arrived.values()))
             with self.store.batch(durable=durable):
                 self.store.put(kept, own=own)
                 for head in heads:
                     self.store.raise_head(head)
-                self._file_under(made.values())
+                self._file_under(arrived.values())
         self._note(admission.admitted)
         if kept:
             if any(record.header.kind in _FOLLOWED for record in admission.admitted):
@@ -465,7 +465,7 @@ class CoalitionCore(BaseCore):
             durable: as in `admit`.
         """
         admission = self.admit(list(records), own=own, durable=durable)
-        self.offer((each.record for each in admission.admitted), members)
+        self.offer((verified.record for verified in admission.admitted), members)
         return admission
 
     # Intents
@@ -480,7 +480,7 @@ class CoalitionCore(BaseCore):
         if how.get("collects"):
             self.outbox.append(VouchersWanted())
 
-    def _keep(self, records: Iterable[SignedRecord]) -> bool:
+    def _store_for_requester(self, records: Iterable[SignedRecord]) -> bool:
         """Store the records of the requester: this node's own records in its logs, the votes of others beside them.
 
         Returns whether all records may be used. An ask may not be used if the store already has another ask for the
@@ -504,7 +504,7 @@ class CoalitionCore(BaseCore):
             self._file_under(self._held(own))
         return usable
 
-    def _tell_people(self, intent: bytes) -> None:
+    def _offer_decision(self, intent: bytes) -> None:
         """Offer a refusal to all members, and a permit to those whose people approved the intent or declined to."""
         tracked = self.requester.tracked(intent)
         decision = (tracked.permit or tracked.refusal) if tracked is not None else None
@@ -512,10 +512,10 @@ class CoalitionCore(BaseCore):
             return
         others = set(self.holdings.epoch.members)
         if decision.header.kind == "permit":
-            others &= {each.header.member for each in about_of_all(self.store, intent, others, "observation")}
+            others &= {note.header.member for note in about_of_all(self.store, intent, others, "observation")}
         self.offer([decision.record], others)
 
-    def _remember(self, intent: bytes, standing: str) -> None:
+    def _store_standing(self, intent: bytes, standing: str) -> None:
         """Store the standing of an intent, so that it is known when the intent is no longer in memory."""
         row, tracked = self.store.intent(intent), self.requester.peek(intent)
         if row is None or row.status == standing:
@@ -531,9 +531,9 @@ class CoalitionCore(BaseCore):
         """The number of this node's intents by standing. The store counts the finished ones once, on the first call."""
         if self._standings is None:
             self._standings = Counter(self.store.standings())
-        over = {each: count for each, count in self._standings.items() if each not in UNDECIDED and count > 0}
-        found = Counter(tracked.standing for tracked in self.requester.under_way()) + Counter(over)
-        return dict(sorted(found.items()))
+        over = {name: count for name, count in self._standings.items() if name not in UNDECIDED and count > 0}
+        counts = Counter(tracked.standing for tracked in self.requester.under_way()) + Counter(over)
+        return dict(sorted(counts.items()))
 
     def resume(self) -> int:
         """Resume this node's undecided intents from earlier processes. Returns their number.
@@ -581,7 +581,7 @@ class CoalitionCore(BaseCore):
         for effect in effects:
             match effect:
                 case StoreOwn(records):
-                    usable = self._keep(records)
+                    usable = self._store_for_requester(records)
                 case SendAsk(ask, attached, members):
                     if usable:
                         self.outbox.append(OutgoingAsk(ask, attached, members))
@@ -590,8 +590,8 @@ class CoalitionCore(BaseCore):
                         # follows later.
                         log.warning("asked_before", ask=ask.id.hex())
                 case StandingChanged(intent, standing):
-                    self._remember(intent, standing)
-                    self._tell_people(intent)
+                    self._store_standing(intent, standing)
+                    self._offer_decision(intent)
                     self.outbox.append(IntentChanged(intent))
                 case WakeAt(at):
                     self.outbox.append(Wake(at))

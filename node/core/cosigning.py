@@ -31,17 +31,17 @@ LOGS_MAX: Final = NOTES_MAX
 
 def certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
-    every = sorted(
+    records = sorted(
         core.holdings.every(NodeCertificate),
         key=lambda certificate: (certificate.header.at, certificate.header.number),
     )
-    return [each.body for each in every if node in (None, each.body.node)]
+    return [record.body for record in records if node in (None, record.body.node)]
 
 
 def in_force(core: CoalitionCore, node: str) -> list[NodeCertificate]:
     """The certificates of a node whose keys may sign and cosign now."""
     held = certificates_in_force(core.holdings, core.clock.now())
-    return [each.body for each in held if each.body.node == node]
+    return [record.body for record in held if record.body.node == node]
 
 
 def proofs_of_two_histories(
@@ -50,14 +50,16 @@ def proofs_of_two_histories(
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
     proofs = core.holdings.every(Misbehaviour)
     known = certificates(core) if proofs else []
-    valid = ((each, shown) for each in proofs if (shown := with_two_histories(each.body, known)) is not None)
-    return [(each, shown) for each, shown in valid if is_in(shown.checkpoint.origin, core.coalition)]
+    valid = (
+        (proof, shown) for proof in proofs if (shown := with_two_histories(proof.body, known)) is not None
+    )
+    return [(proof, shown) for proof, shown in valid if is_in(shown.checkpoint.origin, core.coalition)]
 
 
 def seen(core: CoalitionCore) -> tuple[bytes, ...]:
     """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
     ranked: list[tuple[int, bytes]] = []
-    for node in {each.node for each in certificates(core)}:
+    for node in {certificate.node for certificate in certificates(core)}:
         rows = sorted(core.store.every(Cosigned, node), key=lambda row: -row.at)
         # The newest of each node comes first, so that a node with many logs crowds out no other.
         ranked += enumerate(row.note for row in rows if is_in(row.origin, core.coalition))
@@ -72,18 +74,18 @@ def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> Cosigne
     """
     # Most notes equal those of this node, and need no verification.
     known, notes = certificates(core), sorted(set(frame.seen).difference(seen(core)))
-    others = filter(None, (signed_checkpoint(each, known) for each in notes))
-    _publish(core, (two_histories(held, each) for each in others if (held := _held(core, each, known))))
+    others = filter(None, (signed_checkpoint(note, known) for note in notes))
+    _accuse(core, (two_histories(held, new) for new in others if (held := _cosigned(core, new, known))))
     core.log.compare(notes, certificates(core, core.identity.node))
     line = _cosign(core, frame, peer, known) if frame.request else b""
     return CosignedFrame(line, tuple(row.note for row in core.store.every(Cosigned, peer, last=LOGS_MAX)))
 
 
-def _held(
+def _cosigned(
     core: CoalitionCore, new: SignedCheckpoint, known: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
-    nodes = {each.node for each in known if member_of(each.node) == member_of(new.certificate.node)}
+    nodes = {other.node for other in known if member_of(other.node) == member_of(new.certificate.node)}
     rows = [row for node in nodes if (row := core.store.find(Cosigned, node, new.checkpoint.origin))]
     return signed_checkpoint(max(rows, key=lambda row: row.size).note, known) if rows else None
 
@@ -93,11 +95,11 @@ def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[
     new = signed_checkpoint(request.note, in_force(core, peer))
     if new is None or core.is_set_back:
         return b""
-    held, now, signer = _held(core, new, known), core.clock.now(), core.identity.author.signer
+    held, now, signer = _cosigned(core, new, known), core.clock.now(), core.identity.author.signer
     if held is None and len(core.store.every(Cosigned, peer)) >= LOGS_MAX:
         return b""
     if not continues(held.checkpoint if held is not None else None, request, new.checkpoint):
-        _publish(core, [two_histories(held, new, request.proof, frame.old_root)] if held else [])
+        _accuse(core, [two_histories(held, new, request.proof, frame.old_root)] if held else [])
         return b""
     if held is None or held.checkpoint != new.checkpoint:
         # A witness that forgot a checkpoint in a power cut could cosign another history.
@@ -107,10 +109,10 @@ def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[
     return str(cosign(new.note, cosigner(core.identity.node, signer.public).name, signer, now)).encode()
 
 
-def _publish(core: CoalitionCore, misbehaviours: Iterable[Misbehaviour | None]) -> None:
+def _accuse(core: CoalitionCore, misbehaviours: Iterable[Misbehaviour | None]) -> None:
     """Publish one proof for each key, if readers will accept it. Logs of other coalitions are not told here."""
     proofs = list(filter(None, misbehaviours))
-    proved = {each.certificate.key for _, each in (proofs_of_two_histories(core) if proofs else ())}
+    proved = {signed.certificate.key for _, signed in (proofs_of_two_histories(core) if proofs else ())}
     for proof in proofs:
         shown = with_two_histories(proof, certificates(core))
         if shown is None or shown.certificate.key in proved:

@@ -45,5 +45,5 @@ class Reach(msgspec.Struct, frozen=True):
         """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
         decides = "may decide" if self.assets is None else "decides"
         role = f" {decides} on {subject}, and" if subject else ""
-        said = f"the coalition {self.name}{role} is out: {self.problem}"
-        return Refused(OUT, said, 503, "`comity node doctor` says how to repair it")
+        message = f"the coalition {self.name}{role} is out: {self.problem}"
+        return Refused(OUT, message, 503, "`comity node doctor` says how to repair it")

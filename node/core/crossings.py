@@ -30,7 +30,7 @@ def together(core: C, intent: bytes) -> list[tuple[C, bytes]]:
         return [(core, intent)]
     core = core.coalitions.holder(intent, core)
     ids = map(bytes.fromhex, state_of(core, intent).together_with)
-    return [(core.coalitions.holder(each, core), each) for each in ids] or [(core, intent)]
+    return [(core.coalitions.holder(linked, core), linked) for linked in ids] or [(core, intent)]
 
 
 def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
@@ -41,39 +41,39 @@ def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
     return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
 
 
-def _origins_of(core: BaseCore, made: VerifiedRecord[Actuation]) -> set[bytes]:
+def _origins_of(core: BaseCore, version: VerifiedRecord[Actuation]) -> set[bytes]:
     """The origins of the crossings into a version of this organization."""
-    is_own = made.member == core.identity.member
-    intent = core.holdings.get(made.body.intent, Intent) if is_own else None
-    groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
+    is_own = version.member == core.identity.member
+    intent = core.holdings.get(version.body.intent, Intent) if is_own else None
+    groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
     return {crossing.origin for group in groups for crossing in group.crossings}
 
 
-def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
+def crossed_into(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
-    origins = _origins_of(core, made)
-    for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():
+    origins = _origins_of(core, version)
+    for origin, slots in crossed_by(core, version.body.intent).items() if origins else ():
         yield from ((origin, slot) for slot in slots if origin in origins)
 
 
-def lost_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+def lost_origin(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | None:
     """The origin of an own version, if a restore or a pruning has lost the versions behind it; otherwise None.
 
     It is empty if there are several, or if the intent is gone.
     """
-    if made.member == core.identity.member and core.holdings.get(made.body.intent) is None:
+    if version.member == core.identity.member and core.holdings.get(version.body.intent) is None:
         return b""
-    origins = _origins_of(core, made)
-    if not origins or crossed_by(core, made.body.intent):
+    origins = _origins_of(core, version)
+    if not origins or crossed_by(core, version.body.intent):
         return None
     return origins.pop() if len(origins) == 1 else b""
 
 
-def rows_kept_from(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+def rows_kept_from(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | None:
     """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
-    may_keep = made.member == core.identity.member and made.body.content.media_type.endswith(OLDER_ROWS)
-    state = made.header.governance if may_keep else None
-    return made.body.previous if state and any(each.code in LISTS for each in state.restrictions) else None
+    may_keep = version.member == core.identity.member and version.body.content.media_type.endswith(OLDER_ROWS)
+    state = version.header.governance if may_keep else None
+    return version.body.previous if state and any(rule.code in LISTS for rule in state.restrictions) else None
 
 
 def key_of(coalition: bytes, slot: Slot) -> bytes:

@@ -40,7 +40,7 @@ def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecor
     seen: set[bytes] = set()
     for record in arrived:
         for actuation in _actuations_of(holdings, record):
-            if actuation.id not in seen and _is_carried(holdings, coalition, actuation):
+            if actuation.id not in seen and _may_be_head(holdings, coalition, actuation):
                 seen.add(actuation.id)
                 body = actuation.body
                 for name in names_raised(body.asset, actuation.header.realm):
@@ -49,12 +49,12 @@ def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecor
 
 def generations_made(cores: Iterable[BaseCore], asset: str, partitions: Collection[str]) -> dict[str, int]:
     """The highest generation of some slots that was promoted, over all realms; 0 if none was promoted."""
-    made = dict.fromkeys(partitions, 0)
+    highest = dict.fromkeys(partitions, 0)
     for core in cores:
         for name in (asset, filed_as(asset, PREVIEWS)):
             for head in _filed_heads(core, name, partitions):
-                made[head.partition] = max(head.generation, made[head.partition])
-    return made
+                highest[head.partition] = max(head.generation, highest[head.partition])
+    return highest
 
 
 def is_previewed(core: BaseCore, asset: str) -> bool:
@@ -99,32 +99,32 @@ def at_hand(core: BaseCore, head: Head) -> Head | None:
     """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
     holdings, member = core.holdings, core.identity.member
     is_copy = holdings.epoch.writer_of(head.asset) != member
-    made = holdings.get(head.actuation, Actuation) if is_copy else None
-    if made is None:
+    version = holdings.get(head.actuation, Actuation) if is_copy else None
+    if version is None:
         return head
-    copied = back_to_copy(holdings, made, member)[-1:]
+    copied = back_to_copy(holdings, version, member)[-1:]
     return replace(head, generation=copied[0].body.generation, actuation=copied[0].id) if copied else None
 
 
 def own_heads(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> list[Head]:
     """The versions of one realm alone that count as the newest of the slots of an asset, by partition."""
     heads = _filed_heads(core, filed_as(asset, realm), partitions)
-    found = (standing(core.holdings, replace(head, asset=asset)) for head in heads)
+    counting = (standing(core.holdings, replace(head, asset=asset)) for head in heads)
     is_preview = realm != PRODUCTION and realm not in APART
     return [
         stands
-        for stands in found
-        if stands is not None and not (is_preview and _is_over(core.holdings, stands.actuation))
+        for stands in counting
+        if stands is not None and not (is_preview and _has_preview_ended(core.holdings, stands.actuation))
     ]
 
 
-def _is_over(holdings: Holdings, version: bytes) -> bool:
+def _has_preview_ended(holdings: Holdings, version: bytes) -> bool:
     """Whether the preview that made a version has ended. Its credential is revoked then, and its data are deleted."""
-    made = holdings.get(version, Actuation)
-    intent = holdings.get(made.body.intent, Intent) if made is not None else None
+    actuation = holdings.get(version, Actuation)
+    intent = holdings.get(actuation.body.intent, Intent) if actuation is not None else None
     if intent is None:
         return False
-    return any(each.header.kind == "revocation" for each in holdings.adverse_about({intent.body.credential}))
+    return any(r.header.kind == "revocation" for r in holdings.adverse_about({intent.body.credential}))
 
 
 def replaced(core: BaseCore, asset: str, partitions: Partitions, realm: str) -> dict[str, bytes]:
@@ -141,10 +141,10 @@ def standing(holdings: Holdings, head: Head) -> Head | None:
     version = standing_version(holdings, head.actuation)
     if version == head.actuation:
         return head
-    made = holdings.get(version, Actuation)
-    if made is None:
+    actuation = holdings.get(version, Actuation)
+    if actuation is None:
         return None
-    return Head(head.coalition, head.asset, head.partition, made.body.generation, made.id)
+    return Head(head.coalition, head.asset, head.partition, actuation.body.generation, actuation.id)
 
 
 def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[VerifiedRecord[Actuation]]:
@@ -155,11 +155,11 @@ def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[VerifiedRecord
         return only(Actuation, holdings.about(record.id))
     if is_a(record, Intent):
         permits = only(Permit, holdings.about(record.id))
-        return [each for permit in permits for each in _actuations_of(holdings, permit)]
+        return [version for permit in permits for version in _actuations_of(holdings, permit)]
     return []
 
 
-def _is_carried(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Actuation]) -> bool:
+def _may_be_head(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Actuation]) -> bool:
     """Whether an actuation may be a head: its writer promoted it, under its own permit in an epoch of this coalition.
 
     The votes under the permit are checked when the lineage is used.
@@ -172,38 +172,38 @@ def _is_carried(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Act
     permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
     if permit is None or intent is None:
         return False
-    said, asked = permit.body, intent.body
+    granted, asked = permit.body, intent.body
     return (
         permit.member == intent.member == record.member
-        and said.intent == intent.id
-        and said.epoch in holdings.epochs
+        and granted.intent == intent.id
+        and granted.epoch in holdings.epochs
         and any(_asks_for(group, body) for group in asked.classes)
     )
 
 
-def _asks_for(group: ItemClass, made: Actuation) -> bool:
+def _asks_for(group: ItemClass, body: Actuation) -> bool:
     """Whether a class of an intent has the slot of an actuation."""
-    if group.asset != made.asset:
+    if group.asset != body.asset:
         return False
-    index = group.index_of(made.partition)
-    if index is not None and group.items[index].generation == made.generation:
+    index = group.index_of(body.partition)
+    if index is not None and group.items[index].generation == body.generation:
         return True
     # An intent of another member may name a partition twice.
-    return any((item.partition, item.generation) == (made.partition, made.generation) for item in group.items)
+    return any((item.partition, item.generation) == (body.partition, body.generation) for item in group.items)
 
 
 def is_overtaken(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a new request for the same work would need a new intent. An approval of this intent is then useless."""
     return (
-        _has_no_authority(core.holdings, intent, core.clock.now())
+        _has_expired(core.holdings, intent, core.clock.now())
         or _has_newer_outputs(core, intent)
         or has_newer_inputs(core, intent)
     )
 
 
-def _has_no_authority(holdings: Holdings, intent: VerifiedRecord[Intent], now: int) -> bool:
+def _has_expired(holdings: Holdings, intent: VerifiedRecord[Intent], now: int) -> bool:
     """Whether the credential or the launch ticket of an intent has expired."""
-    under = (holdings.get(each) for each in (intent.body.credential, *intent.header.subject))
+    under = (holdings.get(named) for named in (intent.body.credential, *intent.header.subject))
     return any(
         isinstance(record.body, (Credential, LaunchTicket)) and now >= record.body.not_after
         for record in under
@@ -214,10 +214,10 @@ def _has_no_authority(holdings: Holdings, intent: VerifiedRecord[Intent], now: i
 def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input that an intent names has a newer version, which the work would read instead."""
     for read in intent.body.inputs():
-        made = core.holdings.get(read, Actuation)
-        if made is None:
+        version = core.holdings.get(read, Actuation)
+        if version is None:
             continue
-        newest = standing_heads(core, made.body.asset, made.body.partition, intent.header.realm)
+        newest = standing_heads(core, version.body.asset, version.body.partition, intent.header.realm)
         if newest and newest[0].actuation != read:
             return True
     return False
@@ -227,10 +227,10 @@ def _has_newer_outputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a version that an intent would make exists already, or the version that it would replace has changed."""
     for group in intent.body.classes:
         partitions = {item.partition for item in group.items}
-        made = generations_made([core], group.asset, partitions)
+        highest = generations_made([core], group.asset, partitions)
         before = replaced(core, group.asset, partitions, intent.header.realm)
         if any(
-            before.get(item.partition) != item.previous or item.generation <= made[item.partition]
+            before.get(item.partition) != item.previous or item.generation <= highest[item.partition]
             for item in group.items
         ):
             return True

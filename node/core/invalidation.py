@@ -50,9 +50,9 @@ def aftermath_to_publish(
     unsettled, holdings, store = core.unsettled, core.holdings, core.store
     if not unsettled or holdings.governance() is None:
         return []
-    said: list[SignedRecord] = []
+    records: list[SignedRecord] = []
     author, now = core.identity.author, core.clock.now()
-    wrong, made = unsettled.take(holdings, store)
+    wrong, derived = unsettled.take(holdings, store)
     for version in wrong:
         heads = standing_heads(core, version.body.asset, version.body.partition, version.header.realm)
         is_newest = any(head.actuation == version.id for head in heads)
@@ -65,42 +65,42 @@ def aftermath_to_publish(
                 actuation=version.id.hex(),
                 outcome=answer.header.outcome,
             )
-            said.append(answer)
+            records.append(answer)
         unsettled.add_used(version.id, wrong=soundness(holdings, version.id, now))
         pass_on(core, version)
-    for version in made:
+    for version in derived:
         knows = not holdings.adverse_about({version.id}) or _knows_origins(core, version)
         for record in mark(holdings, author, version, now, _origins(core, version), knows_origins=knows):
             if record.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:
                 log.info("version_unmarked", asset=version.body.asset, actuation=version.id.hex())
-            said.append(record)
-    return said
+            records.append(record)
+    return records
 
 
-def _origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[Soundness, bytes]]:
+def _origins(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tuple[Soundness, bytes]]:
     """The origins of the versions of other coalitions that a version is made from, each with its state there.
 
     A table that may have kept its earlier rows is also made from its version before, if that is out of date.
     """
     now, others = core.clock.now(), core.coalitions.beside(core)
-    if (before := rows_kept_from(core, made)) is not None and out_of_date(core.holdings, before, now):
+    if (before := rows_kept_from(core, version)) is not None and out_of_date(core.holdings, before, now):
         yield Soundness.OUT_OF_DATE, before
-    for origin, slot in crossed_into(core, made):
+    for origin, slot in crossed_into(core, version):
         yield from (
             (soundness(c.holdings, i, now), origin) for c in others for i in c.holdings.promoted_in(slot)
         )
-    if (lost := lost_origin(core, made)) is not None:
+    if (lost := lost_origin(core, version)) is not None:
         # The twins still name these versions as their inputs.
-        for other, twin in core.coalitions.twins(core, made):
+        for other, twin in core.coalitions.twins(core, version):
             yield marked_for_inputs(other.holdings, twin, now), lost
 
 
-def _knows_origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> bool:
+def _knows_origins(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
     """Whether the node can look at all versions that have crossed into a version. Their coalition may be out."""
-    held = (core.coalitions.versions_in(slot) for _, slot in crossed_into(core, made))
-    return lost_origin(core, made) is None and all(held)
+    held = (core.coalitions.versions_in(slot) for _, slot in crossed_into(core, version))
+    return lost_origin(core, version) is None and all(held)
 
 
 def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
@@ -114,8 +114,8 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
         )
     _pass_on_checks(core, version)
     # A mark does not go to the twins: they have the same inputs, and get marks of their own.
-    reports = _standing(core, only(Verification, core.holdings.adverse_about({version.id})))
-    is_old = any(says_out_of_date(each.body) for each in reports) and out_of_date(
+    reports = _not_withdrawn(core, only(Verification, core.holdings.adverse_about({version.id})))
+    is_old = any(says_out_of_date(report.body) for report in reports) and out_of_date(
         core.holdings, version.id, now
     )
     for other, twin in core.coalitions.twins(core, version):
@@ -143,12 +143,12 @@ def checks_of(
     core: BaseCore, version: VerifiedRecord[Actuation]
 ) -> dict[str, list[VerifiedRecord[Observation]]]:
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
-    found: dict[str, list[VerifiedRecord[Observation]]] = {}
+    by_check: dict[str, list[VerifiedRecord[Observation]]] = {}
     for record in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
         is_own = record.member == core.identity.member and record.role == "node"
         if is_own and is_a(record, Observation) and record.body.claim == ASSET_CHECK:
-            found.setdefault(str(record.body.parameters.get("check", "")), []).append(record)
-    return found
+            by_check.setdefault(str(record.body.parameters.get("check", "")), []).append(record)
+    return by_check
 
 
 def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
@@ -157,21 +157,21 @@ def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
         there = checks_of(other, twin)
         for check, results in checks_of(core, version).items():
             failed, known = ([r for r in some if r.is_adverse()] for some in (results, there.get(check, [])))
-            standing = _standing(core, failed)
-            if standing and len(known) < len(failed) and not _standing(other, known):
+            standing = _not_withdrawn(core, failed)
+            if standing and len(known) < len(failed) and not _not_withdrawn(other, known):
                 body, now = msgspec.structs.replace(standing[0].body, salt=NO_SALT), core.clock.now()
-                said = other.identity.author.write(
+                report = other.identity.author.write(
                     "observation", body, now, subject=(twin.id,), outcome="failed", realm=twin.header.realm
                 )
-                other.publish([said])
+                other.publish([report])
 
 
-def _standing(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
+def _not_withdrawn(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
     """The reports that were not withdrawn."""
     against = core.holdings.adverse_about
-    return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]
+    return [r for r in reports if all(record.header.kind != "revocation" for record in against({r.id}))]
 
 
 def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
-    found = against(core.holdings, version, core.clock.now())
-    return found is not None and FAILED in found.codes
+    objection = against(core.holdings, version, core.clock.now())
+    return objection is not None and FAILED in objection.codes

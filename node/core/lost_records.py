@@ -70,9 +70,9 @@ def voted_on(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]
     headers = (record.header for record in map(decode_record, records))
     named = {
         i
-        for each in headers
-        if (each.kind, each.member) == ("vote", core.identity.member)
-        for i in each.subject[:1]
+        for header in headers
+        if (header.kind, header.member) == ("vote", core.identity.member)
+        for i in header.subject[:1]
     }
     return tuple(sorted(named - core.store.holds(named)))[:LOST_RECORDS_MAX]
 
@@ -83,14 +83,14 @@ def note_regained(core: CoalitionCore, peer: str, lost: Lost, records: Iterable[
     own = [(header.at, i) for header, i in headers if header.member == core.identity.member]
     # Without own records, the next answer is about an earlier time. So a peer cannot send the same ones without end.
     earlier = (lost.at - WINDOW_S if lost.at - WINDOW_S > lost.since else 0, b"")
-    at, last = min((each for each in own if each < (lost.at, lost.before or b"")), default=earlier)
+    at, last = min((place for place in own if place < (lost.at, lost.before or b"")), default=earlier)
     core.store.save(Regained(core.coalition, peer, core.store.incarnation, at, last))
 
 
 def lost_records(core: CoalitionCore, peer: str, lost: Lost) -> list[SignedRecord]:
     """The records that a peer asks for, and the votes of other members that carry the decisions among them."""
     member = member_of(peer)
-    found = [
+    records = [
         record
         for kind in _KINDS
         for record in core.store.of_kind(
@@ -102,10 +102,10 @@ def lost_records(core: CoalitionCore, peer: str, lost: Lost) -> list[SignedRecor
             limit=LOST_RECORDS_MAX,
         )
     ]
-    found.sort(key=lambda record: (record.header.at, record.id), reverse=True)
+    records.sort(key=lambda record: (record.header.at, record.id), reverse=True)
     chosen: list[SignedRecord] = []
     votes: dict[bytes, None] = {}
-    for record in found[:LOST_RECORDS_MAX]:
+    for record in records[:LOST_RECORDS_MAX]:
         if len(votes) > VOTES_MAX - MEMBERS_MAX:
             break
         chosen.append(record)

@@ -62,7 +62,7 @@ class EpochChooser:
             VerificationError, DecodeError: as `EpochDrafts.take`.
         """
         is_new = self._machine.take(record)
-        known = {each.id: each for each in (*self.newcomers(record.id), *newcomers)}
+        known = {signed.id: signed for signed in (*self.newcomers(record.id), *newcomers)}
         if known:
             self._newcomers[record.id] = tuple(known.values())
         if is_new:
@@ -88,8 +88,8 @@ class EpochChooser:
                 with suppress(VerificationError):
                     take_epoch(chosen)
             self._publish_newcomers()
-            said = self._machine.due(now)
-            if said is None or not self._remembers(voter) or not core.publish([said], durable=True).admitted:
+            due = self._machine.due(now)
+            if due is None or not self._remembers(voter) or not core.publish([due], durable=True).admitted:
                 break
         wakes_at = self._machine.wakes_at(now)
         if wakes_at is not None and wakes_at != self._wakes_at:

@@ -73,7 +73,7 @@ class OutsideWitness:
         # A size proves nothing. Only the node's own signature shows that its store lacks records.
         wanted = [origin] if request is None or reply.problem == _REFUSED else []
         if self._is_first:
-            wanted += [each.origin for each in self._core.log.logs[-2:-1]]
+            wanted += [log.origin for log in self._core.log.logs[-2:-1]]
         for log_origin in wanted:
             path = f"{sha256(log_origin.encode()).hex()}/checkpoint"
             answer = await self._call(self._monitor, path, None, deadline)

@@ -163,19 +163,19 @@ class OwnLog:
                 "the store was changed: it lacks a log that the node has begun. Restore a backup"
             )
         origin = origin_of(author.member, self._coalition, author.signer.public, now if is_lost else 0)
-        said: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
+        facts: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
         before, first = (self.logs[-1], store.leaf_count()) if self.logs else (None, 0)
         with store.batch(durable=True):
             if before is not None:
                 root = LogTree(store, before.first).hash_of(0, self.size)
-                said |= {"cause": "key", "previous": before.origin, "size": self.size, "root": root.hex()}
+                facts |= {"cause": "key", "previous": before.origin, "size": self.size, "root": root.hex()}
             elif store.leaf_count():
                 # The epochs are enough: a node whose steps all ran in audit mode has signed no decision.
-                said |= {"cause": "upgrade", "pruned": store.pruned_before(), "copied": store.copied}
+                facts |= {"cause": "upgrade", "pruned": store.pruned_before(), "copied": store.copied}
             if restored is not None:
-                said |= {"backup": restored[0], "restored": restored[1]}
+                facts |= {"backup": restored[0], "restored": restored[1]}
             store.save(LogRow(self._coalition, first, origin, author.signer.key_id, b""))
-            write_control(store, author, now, "log_begins", said)
+            write_control(store, author, now, "log_begins", facts)
             self.logs = store.every(LogRow, self._coalition)
             self.compare([before.ahead] if before is not None else [], certificates)
             # The first root over the records of an earlier release takes seconds, which no decision should wait for.
@@ -207,12 +207,12 @@ class OwnLog:
                 return False
             note = sign_note(str(Checkpoint(self.origin, size, root)), self.origin, signer)
             dated = cosign(note, cosigner(self._identity.node, signer.public).name, signer, now)
-            self._thin()
+            self._thin_checkpoints()
             self._store.save(KeptCheckpoint(self.origin, size, now, 0, note.with_lines(dated).encoded()))
         self._whole_at = now
         return True
 
-    def _thin(self) -> None:
+    def _thin_checkpoints(self) -> None:
         """Remove the newest checkpoint before the next one is stored, unless it dates records better than the rest."""
         if len(kept := self._store.every(KeptCheckpoint, self.origin, last=2)) <= 1:
             return
@@ -231,7 +231,7 @@ class OwnLog:
     def request_for(self, witness: str) -> tuple[AddCheckpoint, bytes] | None:
         """The request to cosign the newest checkpoint, and the root at its old size. None if the store lacks a part."""
         newest, known = self.newest(), self._store.find(Witnessed, self.origin, witness)
-        if newest is None or (note := _note(newest.note)) is None:
+        if newest is None or (note := _parsed_note(newest.note)) is None:
             return None
         old = self._sizes.get(witness, known.size if known is not None else 0)
         old, hash_of = old if 0 <= old <= newest.size else 0, self._tree().hash_of
@@ -251,8 +251,8 @@ class OwnLog:
         Args:
             certificates: those of all keys of this node, the oldest first.
         """
-        held = (each.checkpoint for each in self.compare(reply.held, certificates))
-        size = next((each.size for each in held if each.origin == self.origin), reply.size)
+        held = (signed.checkpoint for signed in self.compare(reply.held, certificates))
+        size = next((other.size for other in held if other.origin == self.origin), reply.size)
         sent = signed_checkpoint(request.note, certificates) if request is not None else None
         if request is None or sent is None:
             self.problems.pop(witness, None)
@@ -265,19 +265,19 @@ class OwnLog:
             return size not in (None, request.old) and not is_ahead
         self._sizes[witness] = sent.checkpoint.size
         self.problems.pop(witness, None)
-        if problem := self._keep(witness, sent, reply):
+        if problem := self._store_cosignature(witness, sent, reply):
             self.problems[witness] = problem
         return False
 
-    def _keep(self, witness: str, sent: SignedCheckpoint, reply: Reply) -> str:
+    def _store_cosignature(self, witness: str, sent: SignedCheckpoint, reply: Reply) -> str:
         """Store a cosignature. Returns why it does not count, if it does not."""
-        whole, size = _note(sent.note.encoded() + reply.lines), sent.checkpoint.size
+        whole, size = _parsed_note(sent.note.encoded() + reply.lines), sent.checkpoint.size
         # An empty line in the answer would make more of the note its text.
         note = Note(sent.note.text, whole.lines if whole is not None else ())
-        found = [(key, *said) for key in reply.keys if (said := note.cosignature(key))]
-        if not found:
+        valid = [(key, *dated) for key in reply.keys if (dated := note.cosignature(key))]
+        if not valid:
             return "its answer has no valid cosignature of its key"
-        key, at, line = found[0]
+        key, at, line = valid[0]
         if at > self._clock.now() + COSIGNED_AHEAD_S:
             return f"its clock is more than {COSIGNED_AHEAD_S} seconds ahead of this node's"
         if at < self._clock.now() - COSIGNED_WITHIN_S:
@@ -289,7 +289,7 @@ class OwnLog:
             cosigned = sent.note.with_lines(line).encoded()
             self._store.save(Witnessed(self.origin, witness, str(key), size, at, cosigned))
             kept = self._store.find(KeptCheckpoint, self.origin, size)
-            if kept is not None and (whole := _note(kept.note)) is not None:
+            if kept is not None and (whole := _parsed_note(kept.note)) is not None:
                 whole = whole.with_lines(line)
                 self._store.save(replace(kept, witnesses=len(whole.lines) - 2, note=whole.encoded()))
         return ""
@@ -304,9 +304,9 @@ class OwnLog:
         Args:
             certificates: those of all keys of this node, the oldest first.
         """
-        signed = filter(None, (signed_checkpoint(each, certificates) for each in dict.fromkeys(notes)))
-        own = [each for each in signed if is_in(each.checkpoint.origin, self._coalition)]
-        keys, present = [each.key for each in certificates], self._author.signer.public
+        signed = filter(None, (signed_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
+        own = [note for note in signed if is_in(note.checkpoint.origin, self._coalition)]
+        keys, present = [certificate.key for certificate in certificates], self._author.signer.public
         for signed_note in own:
             if not self.origin or self.is_set_back or self._leads_to(signed_note.checkpoint):
                 continue
@@ -317,25 +317,25 @@ class OwnLog:
                     self._note_loss(signed_note.checkpoint)
                 continue
             log.error(
-                "store_set_back", log=origin, signed=signed_note.checkpoint.size, held=self._held(origin)[1]
+                "store_set_back", log=origin, signed=signed_note.checkpoint.size, held=self._span(origin)[1]
             )
             self.logs[-1] = replace(self.logs[-1], ahead=signed_note.note.encoded())
             with self._store.batch(durable=True):
                 self._store.save(self.logs[-1])
         return own
 
-    def _held(self, origin: str) -> tuple[int, int]:
+    def _span(self, origin: str) -> tuple[int, int]:
         """The position of a log's first leaf, and the number of its leaves in the store."""
-        ends = [*(each.first for each in self.logs[1:]), self._store.leaf_count()]
-        found = (
-            (each.first, end - each.first)
-            for each, end in zip(self.logs, ends, strict=True)
-            if each.origin == origin
+        ends = [*(row.first for row in self.logs[1:]), self._store.leaf_count()]
+        spans = (
+            (row.first, end - row.first)
+            for row, end in zip(self.logs, ends, strict=True)
+            if row.origin == origin
         )
-        return next(found, (0, 0))
+        return next(spans, (0, 0))
 
     def _leads_to(self, checkpoint: Checkpoint) -> bool:
-        first, held = self._held(checkpoint.origin)
+        first, held = self._span(checkpoint.origin)
         return (
             checkpoint.size <= held
             and LogTree(self._store, first).hash_of(0, checkpoint.size) == checkpoint.root
@@ -343,20 +343,20 @@ class OwnLog:
 
     def _note_loss(self, checkpoint: Checkpoint) -> None:
         origin, size = checkpoint.origin, checkpoint.size
-        noted = (each.parameters for each in controls(self._store, "records_lost"))
-        if not any(each.get("log") == origin and int(each.get("signed", 0)) >= size for each in noted):
+        noted = (control.parameters for control in controls(self._store, "records_lost"))
+        if not any(other.get("log") == origin and int(other.get("signed", 0)) >= size for other in noted):
             log.warning("records_lost", log=origin, signed=size)
-            said: dict[str, Parameter] = {"log": origin, "signed": size, "root": checkpoint.root.hex()}
+            loss: dict[str, Parameter] = {"log": origin, "signed": size, "root": checkpoint.root.hex()}
             write_control(
                 self._store,
                 self._author,
                 self._clock.now(),
                 "records_lost",
-                said | {"held": self._held(origin)[1]},
+                loss | {"held": self._span(origin)[1]},
             )
 
 
-def _note(data: bytes) -> Note | None:
+def _parsed_note(data: bytes) -> Note | None:
     try:
         return parse_note(data)
     except DecodeError:

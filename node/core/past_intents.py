@@ -65,7 +65,7 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
         if intent is None:
             continue
         if intent.header.at > store.copied:
-            yield _past(row, intent, store, holdings, author)
+            yield _load_intent(row, intent, store, holdings, author)
         else:
             store.save_intent(replace(row, status="expired"))
 
@@ -76,7 +76,7 @@ def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: byt
     intent = holdings.get(intent_id, Intent) if row is not None and row.status not in UNDECIDED else None
     if row is None or intent is None or intent.header.at <= store.copied:
         return None
-    past = _past(row, intent, store, holdings, author)
+    past = _load_intent(row, intent, store, holdings, author)
     asked = past.asked
     tracked = TrackedIntent(
         intent=intent,
@@ -91,7 +91,7 @@ def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: byt
     if row.status not in ("permitted", "refused"):
         tracked.ask = asked.get(tracked.after)
         tracked.votes = _votes_on(tracked, store, holdings)
-        tracked.causes, tracked.needs = _lacked(tracked, holdings)
+        tracked.causes, tracked.needs = _why_open(tracked, holdings)
         return tracked
     decisions = filter(is_decision, past.own)
     decision = max(decisions, key=lambda record: (record.body.t, record.header.at, record.id), default=None)
@@ -114,14 +114,14 @@ def _votes_on(tracked: TrackedIntent, store: Store, holdings: Holdings) -> dict[
     epoch = holdings.epochs.get(ask.body.epochs[0].epoch) if ask is not None else None
     if ask is None or epoch is None:
         return {}
-    said = about_of_all(store, intent.id, epoch.members, "vote")
+    votes = about_of_all(store, intent.id, epoch.members, "vote")
     # Only votes that name the ask are verified, because members may have written many votes.
-    named = (vote.id for vote in said if vote.body_bytes is not None and ask.id in vote.body_bytes)
+    named = (vote.id for vote in votes if vote.body_bytes is not None and ask.id in vote.body_bytes)
     held = holdings.get_all(named, Vote)
     return {vote.member: vote for vote in countable(held, ask, intent, epoch)}
 
 
-def _lacked(tracked: TrackedIntent, holdings: Holdings) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
+def _why_open(tracked: TrackedIntent, holdings: Holdings) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
     """The causes and needs that left an intent undecided at its last ask."""
     ask, votes = tracked.ask, tuple(tracked.votes.values())
     if ask is None or not votes:
@@ -130,11 +130,11 @@ def _lacked(tracked: TrackedIntent, holdings: Holdings) -> tuple[tuple[Cause, ..
     return (result.causes, result.needs) if isinstance(result, Undecided) else ((), ())
 
 
-def _past(
+def _load_intent(
     row: IntentRow, intent: VerifiedRecord[Intent], store: Store, holdings: Holdings, author: Author
 ) -> PastIntent:
-    said = store.about(row.intent, member=author.member, execution=True)
-    about = [record for each in said if (record := holdings.get(each.id)) is not None]
+    stored = store.about(row.intent, member=author.member, execution=True)
+    about = [record for signed in stored if (record := holdings.get(signed.id)) is not None]
     state = decode_state(row.state)
     ticket = holdings.get(state.ticket) if state.ticket else None
     evidence = [record for record in about if record.header.kind == "attestation"]
@@ -154,5 +154,5 @@ def _is_of_node(record: AnyRecord, holdings: Holdings, author: Author) -> bool:
     """Whether this node wrote a record, with its current key or with an earlier one."""
     if record.header.key == author.signer.key_id:
         return True
-    now, then = (holdings.get(each, NodeCertificate) for each in (author.authority, record.authority))
+    now, then = (holdings.get(named, NodeCertificate) for named in (author.authority, record.authority))
     return now is not None and then is not None and now.body.node == then.body.node

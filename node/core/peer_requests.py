@@ -91,12 +91,12 @@ def answer_peer(
             if not isinstance(request, FeedFrame):
                 return encode_frame(ProblemFrame(code="member_left"))
             return encode_frame(_epochs(core, request))
-        said = _answer(core, request, peer, admitted=admitted)
+        answer = _answer(core, request, peer, admitted=admitted)
     except DecodeError as exc:
-        said = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
+        answer = ProblemFrame(code="frame_wrong", detail=str(exc)[:200])
     except Refused as exc:
-        said = DeclineFrame(code=exc.code)
-    return said if isinstance(said, RequestWithRecords | AskAnswerFrame) else encode_frame(said)
+        answer = DeclineFrame(code=exc.code)
+    return answer if isinstance(answer, RequestWithRecords | AskAnswerFrame) else encode_frame(answer)
 
 
 def _answer(
@@ -107,8 +107,8 @@ def _answer(
             return _vote(core, request, peer, admitted=admitted)
         case FetchFrame():
             # Epochs travel in pages, where their order is known.
-            found = (each for each in core.store.get(request.ids) if each.header.kind != "epoch")
-            return RecordsFrame(records=_within_frame(core, found))
+            records = (record for record in core.store.get(request.ids) if record.header.kind != "epoch")
+            return RecordsFrame(records=_within_frame(core, records))
         case FeedFrame():
             return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
         case AskAnswerFrame():
@@ -125,7 +125,7 @@ def _answer(
         case AskKeysFrame():
             return core.give_keys(request) if admitted else RequestWithRecords(request.records, None)
         case AskVoucherFrame():
-            return _word(core, request) if admitted else RequestWithRecords(request.records, None)
+            return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():
@@ -146,15 +146,15 @@ def _vote(
         return RequestWithRecords(request.records, None)
     if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
-    said = core.judge(AskArrived(ask, attached, peer))
-    if not isinstance(said, SignedRecord):
-        return said
-    offer_lacking(core, said, attached)
-    offer_vouchers_lacking(core, said, attached)
-    return VoteFrame(vote=said.encoded())
+    answer = core.judge(AskArrived(ask, attached, peer))
+    if not isinstance(answer, SignedRecord):
+        return answer
+    offer_lacking(core, answer, attached)
+    offer_vouchers_lacking(core, answer, attached)
+    return VoteFrame(vote=answer.encoded())
 
 
-def _word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
+def _voucher_word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
     """A node that has not caught up may lack the record that speaks against a version."""
     return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
 
@@ -165,7 +165,7 @@ def _rests_on_approval_set_aside(
     """Whether an ask names an approval that may have been made with a revoked key. The backup lacks such news."""
     body = decode_body(ask)
     named = frozenset(body.relied if isinstance(body, Ask) else ())
-    at_hand = (*(each for each in attached if each.id in named), *core.store.get(named))
+    at_hand = (*(record for record in attached if record.id in named), *core.store.get(named))
     return has_approval_set_aside(at_hand, core.holdings)
 
 
@@ -180,13 +180,13 @@ def _page(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     epochs = [record for record in page.records if record.header.kind == "epoch"]
     # An epoch travels with the commits that chose it, because they may be on another page.
     chosen_by = {state.id: state.commits for state in core.holdings.chain} if epochs else {}
-    told = [each for epoch in epochs for each in (*chosen_by.get(epoch.id, ()), epoch)]
-    told += [] if more else [draft.record for draft in core.choosing.drafts]
+    chain = [record for epoch in epochs for record in (*chosen_by.get(epoch.id, ()), epoch)]
+    chain += [] if more else [draft.record for draft in core.choosing.drafts]
     return PageFrame(
         incarnation=store.incarnation,
         position=page.next,
         records=tuple(r.encoded() for r in page.records if r.header.kind != "epoch"),
-        epochs=tuple(record.encoded() for record in told),
+        epochs=tuple(record.encoded() for record in chain),
         more=more,
     )
 
@@ -198,21 +198,21 @@ def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     that the peer has read stands behind the incarnation, because peers of every release send that back unchanged.
     """
     own, states = core.store.incarnation, tuple(core.holdings.epochs.values())
-    said = request.incarnation[len(own) :] if request.incarnation.startswith(own) else b""
-    first = min(int.from_bytes(said), len(states))
-    told: list[bytes] = []
+    count = request.incarnation[len(own) :] if request.incarnation.startswith(own) else b""
+    first = min(int.from_bytes(count), len(states))
+    page: list[bytes] = []
     following, size = first, 0
     for state in states[first:]:
-        records = [each.encoded() for each in (*state.commits, state.verified.record)]
+        records = [record.encoded() for record in (*state.commits, state.verified.record)]
         size += sum(map(len, records))
-        if told and size > PAGE_BYTES_MAX:
+        if page and size > PAGE_BYTES_MAX:
             break
-        told += records
+        page += records
         following += 1
     more = following < len(states)
     # The last page comes again, in case the peer could not take all of its epochs yet.
     read = following if more else first
-    return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(told), more=more)
+    return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more)
 
 
 def _within_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
@@ -242,16 +242,16 @@ def head_records(
     for head in (h for name in names for h in core.store.heads(name, partition, coalition=core.coalition)):
         stands = standing(core.holdings, head)
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
-    found = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
+    records = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
     has_waiting = any(has_results(holder.holdings) for holder in core.coalitions)
-    for made in core.holdings.get_all(wanted if has_waiting else (), Actuation):
-        found |= {record.id: record.record for record in words_on_waiting(core.holdings, made)}
+    for version in core.holdings.get_all(wanted if has_waiting else (), Actuation):
+        records |= {record.id: record.record for record in words_on_waiting(core.holdings, version)}
         for member in core.holdings.epoch.members:
-            versions = back_to_copy(core.holdings, made, member)
+            versions = back_to_copy(core.holdings, version, member)
             if versions and (copy := core.holdings.get(released(core.holdings, versions[-1], member))):
-                found |= {each.id: each.record for each in (*versions, copy)}
-                found |= {each.id: each for each in certificate_records(core.holdings, versions[-1].id)}
-    return [found[i] for i in sorted(found)]
+                records |= {record.id: record.record for record in (*versions, copy)}
+                records |= {r.id: r for r in certificate_records(core.holdings, versions[-1].id)}
+    return [records[i] for i in sorted(records)]
 
 
 def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
@@ -262,8 +262,8 @@ def statement_for_peer(core: CoalitionCore, intent: bytes) -> Statement | None:
     body = tracked.intent.body
     request = requests.get(body.run.run)
     is_asked = any(need.code in ("approval", CODE_REVIEW) for need in tracked.needs)
-    is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
-    known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
+    is_approved = any(record.header.outcome == "approved" for record in core.holdings.about(intent))
+    known = {version.body.asset for version in core.holdings.get_all(body.inputs(), Actuation)}
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement

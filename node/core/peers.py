@@ -106,14 +106,14 @@ class PeerTracker:
 
         This node itself is among them only if another node uses its key.
         """
-        self._seen = {name: self._with_route(name, each) for name, each in self._seen.items()}
-        found = dict(self._seen)
+        self._seen = {name: self._with_route(name, connection) for name, connection in self._seen.items()}
+        peers = dict(self._seen)
         if self._transport is not None:
             for name, fault in self._transport.faults().items():
-                found[name] = replace(found.get(name, PeerConnection(connected=False, since=0)), fault=fault)
+                peers[name] = replace(peers.get(name, PeerConnection(connected=False, since=0)), fault=fault)
             if self._transport.has_twin():
-                found[self._own] = PeerConnection(connected=True, since=0, fault=PeerFault(Fault.TWICE))
-        return found
+                peers[self._own] = PeerConnection(connected=True, since=0, fault=PeerFault(Fault.TWICE))
+        return peers
 
     async def watch(self, transport: Transport, own: PeerName) -> None:
         """Note every change until cancelled. `own` is the name of this node."""

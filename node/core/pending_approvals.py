@@ -51,7 +51,7 @@ class PendingApprovals:
     def note(self, vote: SignedRecord) -> None:
         """Note the intents in a vote that needs an approval. Votes by other members are ignored."""
         if vote.header.member != self._member or not any(
-            each in (vote.body_bytes or b"") for each in _WANTED
+            need in (vote.body_bytes or b"") for need in _WANTED
         ):
             return
         for subject in vote.header.subject:
@@ -73,5 +73,5 @@ class PendingApprovals:
         return self._holdings.get_all(self._of[self._member], Intent)
 
     def __iter__(self) -> Iterator[AnyRecord]:
-        ids = [each for member, kept in self._of.items() if member != self._member for each in kept]
-        return iter([record for each in ids if (record := self._holdings.get(each)) is not None])
+        ids = [intent for member, kept in self._of.items() if member != self._member for intent in kept]
+        return iter([record for intent in ids if (record := self._holdings.get(intent)) is not None])

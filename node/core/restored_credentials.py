@@ -73,16 +73,16 @@ def unconfirmed(restores: Sequence[Restore]) -> Restore | None:
 
 def taken_back_in(coalitions: Iterable[Holdings], member: str) -> RevocationsByKey:
     """The revocations and suspensions of an organization's credentials."""
-    found: RevocationsByKey = {}
+    by_key: RevocationsByKey = {}
     for holdings in coalitions:
-        own = {each.id: each for each in holdings.every(Credential) if each.member == member}
+        own = {record.id: record for record in holdings.every(Credential) if record.member == member}
         for record in holdings.adverse_about(own):
             if not (is_a(record, Revocation) or is_a(record, Suspension)):
                 continue
             for target in (own[i] for i in record.header.subject if i in own):
                 if takes_back(record, target, credentials_above([target], holdings.get), None):
-                    found.setdefault(target.body.key, []).append((record, target))
-    return found
+                    by_key.setdefault(target.body.key, []).append((record, target))
+    return by_key
 
 
 def carried_over(
@@ -93,17 +93,17 @@ def carried_over(
     now: int,
 ) -> str:
     """`revoked` or `suspended` if a credential's own record of that may be lost; otherwise empty."""
-    found = [
-        (said, target)
+    matches = [
+        (record, target)
         for link in _with_earlier_keys(holdings, credential)
-        for said, target in taken.get(link.body.key, ())
-        if not isinstance(said.body, Suspension) or now < said.body.until
+        for record, target in taken.get(link.body.key, ())
+        if not isinstance(record.body, Suspension) or now < record.body.until
         if target.id == credential.id
-        or _applies(restores, said, target, link, is_earlier=link is not credential)
+        or _applies(restores, record, target, link, is_earlier=link is not credential)
     ]
-    if not found or any(target.id == credential.id for _, target in found):
+    if not matches or any(target.id == credential.id for _, target in matches):
         return ""
-    return "revoked" if any(isinstance(said.body, Revocation) for said, _ in found) else "suspended"
+    return "revoked" if any(isinstance(record.body, Revocation) for record, _ in matches) else "suspended"
 
 
 def _with_earlier_keys(
@@ -138,7 +138,7 @@ def _applies(
     # Outside of the lost time, a record for one coalition was meant for that one. A credential of the same second
     # takes the place of the suspended one, unless the backup has it.
     return (is_counterpart or target.id == link.id) and any(
-        each.backup <= at <= each.at and (issued < at or issued <= each.backup) for each in restores
+        lost.backup <= at <= lost.at and (issued < at or issued <= lost.backup) for lost in restores
     )
 
 
@@ -161,9 +161,9 @@ class RestoreState:
         core.holdings.sets_aside = self._sets_aside
 
     def unconfirmed(self) -> Restore | None:
-        found = unconfirmed(self.read())
-        self._has_waited |= found is not None
-        return found
+        restore = unconfirmed(self.read())
+        self._has_waited |= restore is not None
+        return restore
 
     def notice_confirmation(self) -> bool:
         """Whether the operator has confirmed a restore that something has waited for. True once for each."""
@@ -196,12 +196,12 @@ class RestoreState:
         if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
             return noted.state
         if (counts := self._counted()) != self._counts:
-            every = (each.holdings for each in core.coalitions)
-            self._counts, self._taken = counts, taken_back_in(every, core.identity.member)
+            holdings = (other.holdings for other in core.coalitions)
+            self._counts, self._taken = counts, taken_back_in(holdings, core.identity.member)
         return carried_over(restores, self._taken, core.holdings, credential, core.clock.now())
 
     def _counted(self) -> list[int]:
-        return [each.holdings.state.count(kind) for each in self._core.coalitions for kind in _COUNTED]
+        return [core.holdings.state.count(kind) for core in self._core.coalitions for kind in _COUNTED]
 
     def _sets_aside(self, credential: bytes) -> bool:
         return bool(self.read()) and (
@@ -224,7 +224,7 @@ class RestoreState:
         epochs = holdings.epochs.values()
         return any(
             record.header.at <= restore.at
-            and [len(each.members) for each in epochs if each.body.started <= restore.at][-1:] == [1]
+            and [len(epoch.members) for epoch in epochs if epoch.body.started <= restore.at][-1:] == [1]
             for restore in self.read()
         )
 

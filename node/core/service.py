@@ -152,8 +152,8 @@ class Service:
             try:
                 result, own = function(*args, **kwargs), _drained(self._core)
                 # Each core may leave work for those after it.
-                others = (each for each in (*self.beside, self) if self.beside and each.core.has_work)
-                return result, [(self, own), *((each, _drained(each.core)) for each in others)]
+                others = (other for other in (*self.beside, self) if self.beside and other.core.has_work)
+                return result, [(self, own), *((other, _drained(other.core)) for other in others)]
             finally:
                 for service in self.all():
                     service.core.store.sync()
@@ -180,11 +180,11 @@ class Service:
         return [self, *self.beside]
 
     def of(self, core: CoalitionCore) -> Service:
-        return next(each for each in self.all() if each.core is core)
+        return next(service for service in self.all() if service.core is core)
 
     def reachable(self) -> frozenset[str]:
         """The members that could vote now in any coalition of this node, its own among them."""
-        return frozenset({self._core.identity.member}).union(*(each.connected() for each in self.all()))
+        return frozenset({self._core.identity.member}).union(*(other.connected() for other in self.all()))
 
     async def wait_for(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
         """Wait until `done` is true, at most `wait_s` and `WAIT_S_MAX`. `done` runs in the worker's thread."""
@@ -343,8 +343,8 @@ class Service:
                 raise self._failure
 
     def _carry(self, outgoing: Sequence[Outgoing]) -> None:
-        for item in outgoing:
-            match item:
+        for message in outgoing:
+            match message:
                 case Wake(at):
                     # All times are kept, because the core names each of them only once.
                     heapq.heappush(self._wakes, at)
@@ -361,12 +361,12 @@ class Service:
                     self._vouchers = trio.Event()
                 case News():
                     if self.on_news is not None:
-                        self.on_news(item)
+                        self.on_news(message)
                 case OutgoingAsk():
-                    self._start(self._send_ask, item)
+                    self._start(self._send_ask, message)
                 case OutgoingOffer():
-                    for member in item.members:
-                        self._start(self._send_offer, member, item.frame)
+                    for member in message.members:
+                        self._start(self._send_offer, member, message.frame)
 
     def _start(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
         """Start a task whose calls are in the lane of this coalition."""
@@ -384,27 +384,27 @@ class Service:
         if self._asking:
             await self._idle.wait()
 
-    async def _send_ask(self, item: OutgoingAsk) -> None:
+    async def _send_ask(self, asked: OutgoingAsk) -> None:
         self._asking += 1
-        frame = item.frame()
+        frame = asked.frame()
         try:
             async with trio.open_nursery() as nursery:
                 # Other members are asked first, so that they judge at the same time as this node.
-                within_s = votes_wait_s(item.attached)
-                for member in item.members:
+                within_s = votes_wait_s(asked.attached)
+                for member in asked.members:
                     if member != self._core.identity.member:
-                        nursery.start_soon(self._ask_member, member, item.ask.id, frame, within_s)
-                if self._core.identity.member in item.members:
-                    nursery.start_soon(self._ask_self, item)
+                        nursery.start_soon(self._ask_member, member, asked.ask.id, frame, within_s)
+                if self._core.identity.member in asked.members:
+                    nursery.start_soon(self._ask_self, asked)
         finally:
             self._asking -= 1
             if not self._asking:
                 self._idle.set()
                 self._idle = trio.Event()
 
-    async def _ask_self(self, item: OutgoingAsk) -> None:
+    async def _ask_self(self, asked: OutgoingAsk) -> None:
         await self.unharmed(
-            self._core.identity.node, lambda: self.call(lambda: self._core.vote_for_self(item))
+            self._core.identity.node, lambda: self.call(lambda: self._core.vote_for_self(asked))
         )
 
     async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
@@ -607,8 +607,8 @@ class Service:
 def _drained(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
     messages = core.drain()
-    asks = [each for each in messages if isinstance(each, OutgoingAsk)]
+    asks = [message for message in messages if isinstance(message, OutgoingAsk)]
     if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_alone:
         return messages
     core.vote_for_self(asks[0])
-    return [*(each for each in messages if each is not asks[0]), *core.drain()]
+    return [*(message for message in messages if message is not asks[0]), *core.drain()]

@@ -54,7 +54,7 @@ def _seed(certificate: bytes) -> tuple[bytes, bytes]:
     from comity.attestation.evidence.certificates import certificates_in
     from comity.attestation.evidence.signatures import EcKey, RsaKey
 
-    key = next((found.key for found in certificates_in(certificate)), None)
+    key = next((parsed.key for parsed in certificates_in(certificate)), None)
     if (
         isinstance(key, RsaKey)
         and key.modulus.bit_length() == _RSA_BITS

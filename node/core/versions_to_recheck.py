@@ -29,7 +29,7 @@ class VersionsToRecheck:
         self._made: OrderedDict[bytes, None] = OrderedDict()
         self._authors: OrderedDict[str, None] = OrderedDict()
         self._used: OrderedDict[bytes, int] = OrderedDict()
-        self._told: OrderedDict[bytes, int] = OrderedDict()
+        self._reasons: OrderedDict[bytes, int] = OrderedDict()
 
     def __bool__(self) -> bool:
         return bool(self._wrong or self._made or self._authors or self._used)
@@ -58,11 +58,11 @@ class VersionsToRecheck:
         The reason is the version's `Soundness`. One version may have very many descendants, and
         members without any right over it may write reports about it without end.
         """
-        if self._told.pop(version, None) != wrong:
+        if self._reasons.pop(version, None) != wrong:
             self._used[version] = 0
-        self._told[version] = wrong
-        if len(self._told) > TOLD_MAX:
-            self._told.popitem(last=False)
+        self._reasons[version] = wrong
+        if len(self._reasons) > TOLD_MAX:
+            self._reasons.popitem(last=False)
 
     def _take_used(self, store: Store) -> None:
         """Note a few descendants of the versions that wait for a look, one version after the other."""
@@ -70,10 +70,10 @@ class VersionsToRecheck:
             if len(self._made) >= LOOKS_PER_TURN_MAX:
                 return
             version, after = self._used.popitem(last=False)
-            found = store.made_from(version, after, LOOKS_PER_TURN_MAX)
-            self._made.update((each.id, None) for each in found)
-            if len(found) == LOOKS_PER_TURN_MAX:
-                self._used[version] = found[-1].place
+            descendants = store.made_from(version, after, LOOKS_PER_TURN_MAX)
+            self._made.update((record.id, None) for record in descendants)
+            if len(descendants) == LOOKS_PER_TURN_MAX:
+                self._used[version] = descendants[-1].place
 
     def take(
         self, holdings: Holdings, store: Store
@@ -86,9 +86,9 @@ class VersionsToRecheck:
                     if record.member == member:
                         self._wrong.update(dict.fromkeys(record.header.subject))
         self._take_used(store)
-        return _first(self._wrong, holdings), _first(self._made, holdings)
+        return _take_few(self._wrong, holdings), _take_few(self._made, holdings)
 
 
-def _first(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[VerifiedRecord[Actuation]]:
+def _take_few(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[VerifiedRecord[Actuation]]:
     chosen = [waiting.popitem(last=False)[0] for _ in range(min(LOOKS_PER_TURN_MAX, len(waiting)))]
     return holdings.get_all(chosen, Actuation)

@@ -61,9 +61,7 @@ class VoucherState:
     ) -> tuple[Cause, ...]:
         """Why versions that this organization has carried, and some more crossings, have no voucher in force."""
         reasons, recognised = {key: self._lacks.get(key[2]) for key in keys}, recognitions_in(core)
-        own = {
-            (each.body.intent, each.body.asset) for each in versions if each.member == core.identity.member
-        }
+        own = {(v.body.intent, v.body.asset) for v in versions if v.member == core.identity.member}
         for made_by, asset in own if recognised else ():
             if (intent := core.holdings.get(made_by, Intent)) is not None:
                 lost = (
@@ -83,9 +81,9 @@ def recognitions_in(core: BaseCore) -> dict[bytes, Recognition]:
 
 def carried_from(core: C) -> list[C]:
     """The node's other coalitions that a coalition recognises, if the organization takes part in both."""
-    recognised, every = recognitions_in(core), core.coalitions
-    beside = every.beside(core) if recognised and every.part_in(core) == "member" else ()
-    return [each for each in beside if each.coalition in recognised and every.part_in(each) == "member"]
+    recognised, cores = recognitions_in(core), core.coalitions
+    beside = cores.beside(core) if recognised and cores.part_in(core) == "member" else ()
+    return [other for other in beside if other.coalition in recognised and cores.part_in(other) == "member"]
 
 
 def crossings_from(
@@ -103,28 +101,28 @@ def crossings_from(
                     yield ToVouch(tuple(versions), crossing.vouched.state, group.asset, intent.body.purpose)
 
 
-def owners_withdrawn(core: BaseCore, made: VerifiedRecord[Actuation], recipient: str) -> list[str]:
+def owners_withdrawn(core: BaseCore, newest: VerifiedRecord[Actuation], recipient: str) -> list[str]:
     """The owners that no longer agree to a crossing into an own version, or own ancestors that a recipient lacks."""
-    holdings, ahead, seen = core.holdings, [made], {made.id}
+    holdings, ahead, seen = core.holdings, [newest], {newest.id}
     steps: dict[tuple[bytes, str], bool] = {}
     while ahead:
         version = ahead.pop()
         state = version.header.governance
-        if state is None or version.member != made.member or not any(map(stands_for, state.owners)):
+        if state is None or version.member != newest.member or not any(map(stands_for, state.owners)):
             continue
-        if version is made or not released(holdings, version, recipient):
+        if version is newest or not released(holdings, version, recipient):
             steps[version.body.intent, version.body.asset] = state.vouched
             ahead += holdings.get_all(set(version.body.inputs) - seen, Actuation)
             seen.update(version.body.inputs)
-    found: set[str] = set()
+    withdrawn: set[str] = set()
     for (made_by, asset), is_vouched in steps.items():
         # Without a voucher, owners that are members here never had to agree.
-        exempt = [made.member] if is_vouched else holdings.epoch.members
+        exempt = [newest.member] if is_vouched else holdings.epoch.members
         for intent in holdings.get_all([made_by], Intent):
             for group in classes_behind(intent.body, asset):
-                owners = {o for each in group.crossings if each.vouched for o in each.vouched.state.owners}
-                found.update(o for o in owners.difference(exempt) if not _agrees(core, o, intent, group))
-    return sorted(found)
+                owners = {o for c in group.crossings if c.vouched for o in c.vouched.state.owners}
+                withdrawn.update(o for o in owners.difference(exempt) if not _agrees(core, o, intent, group))
+    return sorted(withdrawn)
 
 
 def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: ItemClass) -> bool:
@@ -138,16 +136,16 @@ def _agrees(core: BaseCore, owner: str, intent: VerifiedRecord[Intent], group: I
 def lets_enter(core: BaseCore, owner: str, asset: str, purpose: str) -> bool:
     """Whether an owner agrees now, in any coalition of the node, that its data cross into an asset of this one."""
     wanted = (owner, core.coalition, asset, purpose, core.clock.now())
-    return any(lets_cross(each.holdings, *wanted) for each in core.coalitions)
+    return any(lets_cross(other.holdings, *wanted) for other in core.coalitions)
 
 
-def file_carried(core: BaseCore, made: VerifiedRecord[Actuation]) -> None:
+def file_carried(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
     """Let the node find an own version again if vouchers have to be renewed for it."""
-    is_own = made.member == core.identity.member
-    intent = core.holdings.get(made.body.intent, Intent) if is_own else None
-    groups = (each for each in intent.body.classes if each.asset == made.body.asset) if intent else ()
+    is_own = version.member == core.identity.member
+    intent = core.holdings.get(version.body.intent, Intent) if is_own else None
+    groups = (group for group in intent.body.classes if group.asset == version.body.asset) if intent else ()
     if intent is not None and keys_in(intent, groups):
-        core.store.file_under(CARRIED, made.id)
+        core.store.file_under(CARRIED, version.id)
 
 
 def read_vouchers(core: BaseCore) -> None:
@@ -160,14 +158,14 @@ def read_vouchers(core: BaseCore) -> None:
 
 def offer_vouchers(core: BaseCore, members: Iterable[str], brought: Iterable[SignedRecord] = ()) -> None:
     """Offer the own vouchers in force. They are not in the governance log, so no peer pulls them."""
-    known = {each.id for each in brought}
+    known = {record.id for record in brought}
     own = standing_vouchers(core.holdings, core.identity.member, core.clock.now())
-    core.offer((each.record.record for each in own if each.record.id not in known), members)
+    core.offer((voucher.record.record for voucher in own if voucher.record.id not in known), members)
 
 
 def offer_vouchers_lacking(core: BaseCore, vote: SignedRecord, attached: Iterable[SignedRecord]) -> None:
     """If an own vote needs a voucher, offer the requester those that its ask did not bring."""
     if VOUCHER.encode() in (vote.body_bytes or b""):
         offer_vouchers(
-            core, (each.member for each in core.holdings.get_all(vote.header.subject, Intent)), attached
+            core, (intent.member for intent in core.holdings.get_all(vote.header.subject, Intent)), attached
         )

@@ -83,7 +83,7 @@ def peer_reply(core: CoalitionCore, node: str, data: bytes) -> Reply:
     if not isinstance(answer, CosignedFrame):
         code = answer.code if isinstance(answer, ProblemFrame) else ""
         return Reply(problem=_REFUSALS.get(code, ""))
-    keys = [cosigner(node, each.key) for each in in_force(core, node)]
+    keys = [cosigner(node, certificate.key) for certificate in in_force(core, node)]
     return Reply(keys, answer.line, answer.held, size=0)
 
 
@@ -109,28 +109,28 @@ class WitnessTask:
         self._log.witnesses = self._witnesses
 
     def _witnesses(self) -> dict[str, str]:
-        reached = {each.name for each in self._in_reach()}
+        reached = {witness.name for witness in self._in_reach()}
         return {
             name: self._log.problems.get(name, "") if name in reached else SILENT for name in self.names()
         }
 
-    def _carriers(self) -> list[Service]:
+    def _services(self) -> list[Service]:
         """The coalitions whose members are witnesses."""
-        every = self._service.all() if self._by_partners and self._core.is_alone else [self._service]
-        return [each for each in every if each.core.coalitions.part_in(each.core) == "member"]
+        services = self._service.all() if self._by_partners and self._core.is_alone else [self._service]
+        return [service for service in services if service.core.coalitions.part_in(service.core) == "member"]
 
     def names(self) -> list[str]:
         """The names of all witnesses, whether they can be reached or not. Runs in the worker's thread."""
         now, own = self._core.clock.now(), self._core.identity.member
-        held = (each for one in self._carriers() for each in certificates_in_force(one.core.holdings, now))
-        nodes = {each.body.node.removeprefix("spiffe://") for each in held if each.member != own}
-        return [*sorted(nodes), *(each.name for each in self._outside)]
+        held = (record for s in self._services() for record in certificates_in_force(s.core.holdings, now))
+        nodes = {record.body.node.removeprefix("spiffe://") for record in held if record.member != own}
+        return [*sorted(nodes), *(witness.name for witness in self._outside)]
 
     def _in_reach(self) -> list[Witness]:
         peers = {
-            node: _Peer(each, node)
-            for each in reversed(self._carriers())
-            for node in sorted(each.connected_nodes())
+            node: _Peer(service, node)
+            for service in reversed(self._services())
+            for node in sorted(service.connected_nodes())
         }
         return [*peers.values(), *self._outside] if self._log.origin else []
 
@@ -155,7 +155,7 @@ class WitnessTask:
             if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
                 self._asked_at[witness.name] = now
                 due.append((witness, self._is_open(witness.name)))
-        return [(each, offers) for each, offers in due if offers or isinstance(each, _Peer)]
+        return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _Peer)]
 
     async def run(self) -> None:
         """Sign checkpoints and have them cosigned, until cancelled. A slow witness delays no other."""
@@ -188,7 +188,7 @@ class WitnessTask:
 
     async def _ask_all(self, wanted: Callable[[str], bool], within_s: float) -> set[str]:
         """Offer the newest checkpoint to some of the witnesses in reach. Returns their names."""
-        chosen = await self._service.call(lambda: [each for each in self._in_reach() if wanted(each.name)])
+        chosen = await self._service.call(lambda: [w for w in self._in_reach() if wanted(w.name)])
 
         async def ask(witness: Witness) -> None:
             with trio.move_on_after(within_s) as limit:
@@ -199,7 +199,7 @@ class WitnessTask:
         async with trio.open_nursery() as nursery:
             for witness in chosen:
                 nursery.start_soon(ask, witness)
-        return {each.name for each in chosen}
+        return {witness.name for witness in chosen}
 
     async def _ask(self, witness: Witness, *, offers: bool) -> None:
         async with self._turns.setdefault(witness.name, trio.Lock()):

@@ -123,7 +123,7 @@ class Worker:
             return time.perf_counter() < rests_until.get(lane, 0.0)
 
         def rested() -> list[object]:
-            return [each for each in self._lanes if not rests(each)]
+            return [other for other in self._lanes if not rests(other)]
 
         while True:
             with self._stirred:

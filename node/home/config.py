@@ -94,7 +94,7 @@ def _listed(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[s
         listed = msgspec.convert(value, tuple[str, ...])
         if len(listed) > NAMES_MAX:
             raise ValueError(f"{len(listed)} {what}")
-        return tuple(str(read(each)) for each in listed)
+        return tuple(str(read(text)) for text in listed)
 
     return read_all
 
@@ -481,7 +481,7 @@ class Config:
 
     def __post_init__(self) -> None:
         """Check the values as if a file held them, because a program may have given them."""
-        defaults = {each.name: each.default for each in fields(self)}
+        defaults = {setting.name: setting.default for setting in fields(self)}
         given = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
         text = "".join(f"{name} = {literal(value)}\n" for name, value in given.items())
         # Addresses take more bytes than in the file. Without a text, errors name no line.
@@ -518,9 +518,9 @@ def _key(name: str) -> tuple[str, ...]:
 @lru_cache
 def _form() -> Mapping[str, Field]:
     """The keys of the file, with the keys of its tables."""
-    form = {name: each for name, each in fields_of(Config).items() if _key(name) == (name,)}
+    form = {name: spec for name, spec in fields_of(Config).items() if _key(name) == (name,)}
     for table in _TABLES:
-        inner = {_key(name)[1]: each for name, each in fields_of(Config).items() if _key(name)[0] == table}
+        inner = {_key(name)[1]: spec for name, spec in fields_of(Config).items() if _key(name)[0] == table}
         form[table] = Field(inner)
     return form
 
@@ -598,7 +598,7 @@ def _disagreement(config: Config) -> tuple[str, str] | None:
         return "proxy_password_file", 'a password needs a user: set proxy = "http://USER@HOST:PORT"'
     if len(config.peers) > PEERS_MAX:
         return "peers", f"{len(config.peers)} nodes; at most {PEERS_MAX} are allowed"
-    named = [each.key.partition("+")[0] for each in config.witness_outside]
+    named = [witness.key.partition("+")[0] for witness in config.witness_outside]
     if len(named) > min(len(set(named)), WITNESSES_MAX):
         return "witness_outside", f"name at most {WITNESSES_MAX} witnesses, and each of them once"
     listen = config.workers_listen

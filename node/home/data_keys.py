@@ -74,7 +74,7 @@ def shared_key(home: Home, purpose: str, coalitions: Iterable[bytes] | None = No
         bound = list(home.keys.glob(f"shared-{purpose}.*.secret"))
         places = bound if len(bound) == 1 else []
     else:
-        places = [shared_place(home, purpose, each) for each in coalitions]
+        places = [shared_place(home, purpose, coalition) for coalition in coalitions]
     return next((_secret(place) for place in (*places, unbound) if place.exists()), None)
 
 
@@ -96,7 +96,7 @@ def read_handed(path: Path) -> tuple[str, bytes]:
     """
     data, _ = read_file(path, 4_096)
     text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
-    found = _HANDED.fullmatch(" ".join(text.split()))
-    if found is None or key_id(bytes.fromhex(found[2])).hex() != found[3]:
+    match = _HANDED.fullmatch(" ".join(text.split()))
+    if match is None or key_id(bytes.fromhex(match[2])).hex() != match[3]:
         raise ConfigError(f"{path}: this is not a file of `comity key share`, or it was changed")
-    return found[1], bytes.fromhex(found[2])
+    return match[1], bytes.fromhex(match[2])

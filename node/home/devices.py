@@ -108,7 +108,7 @@ class Device:
             raise self._failure
         try:
             key = self.public
-            for signature in _readings(self._output_for(message), key):
+            for signature in _possible_signatures(self._output_for(message), key):
                 if verify_signature(key, message, signature):
                     return signature
             raise ConfigError(
@@ -127,10 +127,10 @@ class Device:
         if not self._words:
             return bytes.fromhex(self._ask_token(message)["signature"])
         # Some programs need the size of their input in advance, which a pipe does not tell.
-        with tempfile.TemporaryFile() as given:
-            given.write(message)
-            given.seek(0)
-            return self._run(self._words, given)
+        with tempfile.TemporaryFile() as file:
+            file.write(message)
+            file.seek(0)
+            return self._run(self._words, file)
 
     def _ask_token(self, message: bytes | None) -> dict[str, Any]:
         module = self.folder / os.fsdecode(self._query["module-path"])
@@ -168,14 +168,14 @@ class Device:
         file = self.folder / re.sub(r"^file:(//)?", "", os.fsdecode(self._query["pin-source"]))
         return read_private(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
 
-    def _run(self, words: list[str], given: IO[bytes] | bytes) -> bytes:
+    def _run(self, words: list[str], source: IO[bytes] | bytes) -> bytes:
         """Run a program without a shell, and return its output. Bytes reach it through a pipe, never a file."""
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
             try:
                 process = subprocess.Popen(  # noqa: S603  the operator's own command
                     words,
                     bufsize=0,
-                    stdin=subprocess.PIPE if isinstance(given, bytes) else given,
+                    stdin=subprocess.PIPE if isinstance(source, bytes) else source,
                     stdout=out,
                     stderr=errors,
                     cwd=self.folder if self.folder.is_dir() else "/",
@@ -186,33 +186,33 @@ class Device:
                 raise ConfigError(f"{self.name}: the program cannot be started: {exc.strerror}") from exc
             with process, _ended_as_by_ctrl_c():
                 try:
-                    if isinstance(given, bytes) and process.stdin is not None:
+                    if isinstance(source, bytes) and process.stdin is not None:
                         with suppress(BrokenPipeError), process.stdin:
-                            process.stdin.write(given)
+                            process.stdin.write(source)
                     self._await(process, (out, errors))
                 finally:
                     if process.returncode is None:
                         os.killpg(process.pid, signal.SIGKILL)
             if process.returncode != 0:
-                said = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
-                last = " ".join(said.split())[-400:] or "it gave no reason"
+                printed = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
+                last = " ".join(printed.split())[-400:] or "it gave no reason"
                 raise DeviceError(f"{self.name}: the program ended with status {process.returncode}: {last}")
             return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
 
     def _await(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
-        given, begun, is_said = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
-        if not re.fullmatch(r"[1-9][0-9]{0,5}", given):
+        limit, begun, is_shown = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
+        if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
             raise ConfigError(f"{TIMEOUT_VARIABLE} has to be a whole number of seconds, at least 1")
-        while (waited := time.monotonic() - begun) < int(given):
-            if waited >= SLOW_S and not is_said:
-                sys.stderr.write(f"comity: waiting for {visible(self.name)}, for at most {given} s\n")
-                is_said = True
+        while (waited := time.monotonic() - begun) < int(limit):
+            if waited >= SLOW_S and not is_shown:
+                sys.stderr.write(f"comity: waiting for {visible(self.name)}, for at most {limit} s\n")
+                is_shown = True
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.1)
                 return
-            if any(os.fstat(each.fileno()).st_size > OUTPUT_BYTES_MAX for each in files):
+            if any(os.fstat(file.fileno()).st_size > OUTPUT_BYTES_MAX for file in files):
                 raise DeviceError(f"{self.name}: the program prints far more than a signature")
-        raise DeviceError(f"{self.name}: no answer within {given} s. Try again, or raise {TIMEOUT_VARIABLE}")
+        raise DeviceError(f"{self.name}: no answer within {limit} s. Try again, or raise {TIMEOUT_VARIABLE}")
 
 
 KeyName: TypeAlias = Path | str | Device
@@ -242,30 +242,30 @@ def _ended_as_by_ctrl_c() -> Generator[None]:
 
 
 def _attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, bytes]:
-    found: dict[str, bytes] = {}
-    for name, equals, value in (each.partition("=") for each in text.split(separator) if each):
+    attributes: dict[str, bytes] = {}
+    for name, equals, value in (pair.partition("=") for pair in text.split(separator) if pair):
         if "pin-value" in f"{name}={value}":
             raise ConfigError(
                 f"an address is stored and shown, so it takes no pin-value: set {PIN_VARIABLE}, use pin-source=FILE,"
                 " or type the PIN when the command asks"
             )
-        if name not in known or name in found or not equals:
+        if name not in known or name in attributes or not equals:
             raise ConfigError(
                 f"a pkcs11: address can have {', '.join(_PATH)} before the `?`, and {', '.join(_QUERY)} after it;"
                 " each once, as NAME=VALUE"
             )
-        found[name] = unquote_to_bytes(os.fsencode(value))
-    return found
+        attributes[name] = unquote_to_bytes(os.fsencode(value))
+    return attributes
 
 
-def _readings(output: bytes, key: PublicKey) -> list[bytes]:
+def _possible_signatures(output: bytes, key: PublicKey) -> list[bytes]:
     """The signatures that an output can mean: bytes or base64, also with Vault's prefix; for P-256, DER or `r || s`."""
-    found = [output]
+    signatures = [output]
     with suppress(ValueError):
-        found.append(base64.urlsafe_b64decode(re.sub(rb"^vault:v\d+:", b"", output.strip()) + b"=="))
+        signatures.append(base64.urlsafe_b64decode(re.sub(rb"^vault:v\d+:", b"", output.strip()) + b"=="))
     if key.suite != P256:
-        return found
-    for signature in tuple(found):
+        return signatures
+    for signature in tuple(signatures):
         with suppress(ValueError, OverflowError):
-            found.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(signature)))
-    return [low_s(each) for each in found]
+            signatures.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(signature)))
+    return [low_s(signature) for signature in signatures]

@@ -139,7 +139,7 @@ class Home:
         """This home once for each of its coalitions, beginning with the first."""
         further = sorted(path.parent.name for path in self.further.glob(f"*/{COALITION_FILE}"))
         homes = (Home(self.path, within) for within in ("", *further))
-        return [each for each in homes if each.coalition.exists()]
+        return [home for home in homes if home.coalition.exists()]
 
     def places(self) -> list[Home]:
         """The same as `coalitions`, with those whose coalition file is lost."""
@@ -217,8 +217,8 @@ class Home:
     def is_free(self) -> bool:
         """Whether the folder is missing or empty. The `.gitignore` of an earlier home does not count."""
         return not self.path.exists() or all(
-            each.name == ".gitignore" and each.is_file() and each.read_bytes() == _IGNORE
-            for each in self.path.iterdir()
+            path.name == ".gitignore" and path.is_file() and path.read_bytes() == _IGNORE
+            for path in self.path.iterdir()
         )
 
     def require_short(self) -> None:

@@ -100,24 +100,24 @@ class Provider:
     def discover(self) -> _Endpoints:
         """Ask the provider for its endpoints."""
         issuer = self.config.login_issuer
-        found = _ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
-        if found.issuer != issuer:
-            raise ProviderError(f"the provider's issuer is {found.issuer!r:.200}: write that under [login]")
-        self._endpoints = found
-        return found
+        listed = _ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
+        if listed.issuer != issuer:
+            raise ProviderError(f"the provider's issuer is {listed.issuer!r:.200}: write that under [login]")
+        self._endpoints = listed
+        return listed
 
     def login_url(self, asked: dict[str, str]) -> str:
         """Return the URL at which a browser logs in. The provider is asked first, so no browser gets a dead address."""
         self.secret()
-        found, config = self.discover(), self.config
+        listed, config = self.discover(), self.config
         scopes = dict.fromkeys(("openid", *config.login_scopes))
-        if found.scopes_supported is not None and "offline_access" not in found.scopes_supported:
+        if listed.scopes_supported is not None and "offline_access" not in listed.scopes_supported:
             scopes.pop("offline_access", None)
         query = {"response_type": "code", "client_id": config.login_client_id, "scope": " ".join(scopes)}
-        if found.issuer == GOOGLE and "offline_access" in config.login_scopes:
+        if listed.issuer == GOOGLE and "offline_access" in config.login_scopes:
             # Google has its own words for that scope.
             query |= {"access_type": "offline", "prompt": "consent"}
-        url = _checked(found.authorization_endpoint)
+        url = _checked_url(listed.authorization_endpoint)
         return f"{url}{'&' if '?' in url else '?'}{urlencode(query | asked)}"
 
     def try_client(self) -> None:
@@ -146,19 +146,19 @@ class Provider:
         self._exchange(person, grant, {"sub": person.subject})
 
     def _exchange(self, person: Person, grant: dict[str, str], expected: dict[str, str]) -> None:
-        found, config, secret = self._endpoints or self.discover(), self.config, self.secret()
+        listed, config, secret = self._endpoints or self.discover(), self.config, self.secret()
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        if secret and "client_secret_basic" in found.token_endpoint_auth_methods_supported:
+        if secret and "client_secret_basic" in listed.token_endpoint_auth_methods_supported:
             client = f"{quote(config.login_client_id, safe='')}:{quote(secret, safe='')}"
             headers["Authorization"] = f"Basic {base64.b64encode(client.encode()).decode()}"
         else:
             grant |= {"client_id": config.login_client_id} | ({"client_secret": secret} if secret else {})
-        tokens = _ask(found.token_endpoint, _Tokens, headers, urlencode(grant).encode())
+        tokens = _ask(listed.token_endpoint, _Tokens, headers, urlencode(grant).encode())
         # The old token may be void now, even if a later request fails.
         person.refresh_token = tokens.refresh_token or person.refresh_token
         claims: dict[str, Any] = {}
         if tokens.id_token:
-            claims = self._claims(tokens.id_token, _ask(found.jwks_uri, dict[str, Any]), expected)
+            claims = self._claims(tokens.id_token, _ask(listed.jwks_uri, dict[str, Any]), expected)
             person.subject = claims["sub"]
             person.name = str(claims.get("preferred_username") or claims.get("name") or "")[:200]
         elif not (person.subject and tokens.access_token):
@@ -167,9 +167,9 @@ class Provider:
         if config.login_everybody or person.subject in config.login_subjects:
             return
         pointers: Any = claims.get("_claim_names")
-        if config.login_groups and config.login_groups_claim not in claims and found.userinfo_endpoint:
+        if config.login_groups and config.login_groups_claim not in claims and listed.userinfo_endpoint:
             bearer = {"Authorization": f"Bearer {tokens.access_token}"}
-            claims = _ask(found.userinfo_endpoint, dict[str, Any], bearer)
+            claims = _ask(listed.userinfo_endpoint, dict[str, Any], bearer)
             if claims.get("sub") != person.subject:
                 raise ProviderError("the provider's user information is about another subject")
         held: Any = claims.get(config.login_groups_claim)
@@ -179,7 +179,7 @@ class Provider:
                 f"the provider has left out the groups of the subject {person.subject!r:.260}, as Entra does above 200"
                 " groups: have it send only the groups that are assigned to this application"
             )
-        if not any(each == held or (isinstance(held, list) and each in held) for each in config.login_groups):
+        if not any(name == held or (isinstance(held, list) and name in held) for name in config.login_groups):
             raise NotAllowedError(
                 f"the settings of this node do not let the subject {person.subject!r:.260} in"
             )
@@ -205,7 +205,7 @@ class Provider:
         return claims
 
 
-def _checked(url: str) -> str:
+def _checked_url(url: str) -> str:
     try:
         return webhook_url(url)
     except ValueError as exc:
@@ -214,7 +214,7 @@ def _checked(url: str) -> str:
 
 def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: bytes | None = None) -> T:
     """Send one request, and read its answer as JSON. Redirects are not followed."""
-    route, opened = route_to(urlsplit(_checked(url)), TIMEOUT_S), list[socket.socket | None]()
+    route, opened = route_to(urlsplit(_checked_url(url)), TIMEOUT_S), list[socket.socket | None]()
     sent = {"Accept": "application/json", "User-Agent": f"comity/{__version__}", **(headers or {})}
     timer = threading.Timer(TIMEOUT_S, lambda: hang_up(route.connection.sock, *opened))
     timer.start()

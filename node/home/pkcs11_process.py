@@ -23,20 +23,20 @@ class _WrongError(Exception):
 
 def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     path = {name: bytes.fromhex(value) for name, value in asked["path"].items()}
-    found = [
-        each for each in p11.lib(asked["module"]).get_slots(token_present=True) if _fits(p11, each, path)
+    slots = [
+        slot for slot in p11.lib(asked["module"]).get_slots(token_present=True) if _fits(p11, slot, path)
     ]
-    if not found:
+    if not slots:
         return {"gone": "no such token is present. Connect it, or check the address"}
-    if len(found) > 1:
-        raise _WrongError(f"{len(found)} tokens fit the address: add token= or serial=")
-    token, kind, pin = found[0].get_token(), p11.ObjectClass, asked["pin"]
+    if len(slots) > 1:
+        raise _WrongError(f"{len(slots)} tokens fit the address: add token= or serial=")
+    token, kind, pin = slots[0].get_token(), p11.ObjectClass, asked["pin"]
     wanted = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
     wanted = {name: value for name, value in wanted.items() if value}
     if asked["message"] is None:
         # Most tokens show a public key without a login.
         with token.open() as session, suppress(_WrongError):
-            return _public(p11, _only(p11, session, kind.PUBLIC_KEY, wanted))
+            return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, wanted))
     flags = p11.TokenFlag
     if pin is None and token.flags & flags.PROTECTED_AUTHENTICATION_PATH:
         pin = p11.PROTECTED_AUTH
@@ -47,9 +47,9 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
             "one more wrong PIN locks the token, so none was tried. Log in with the token's own tool"
         )
     with token.open(user_pin=pin) as session:
-        key = _only(p11, session, kind.PRIVATE_KEY, wanted)
+        key = _only_key(p11, session, kind.PRIVATE_KEY, wanted)
         if asked["message"] is None:
-            return _public(p11, _only(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id}))
+            return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id}))
         return {"signature": _signed(p11, key, bytes.fromhex(asked["message"]), asked["pin"]).hex()}
 
 
@@ -65,14 +65,12 @@ def _fits(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
     return is_ready and all(path.get(name, value) == value for name, value in has.items())
 
 
-def _only(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
-    found = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
-    if len(found) != 1:
+def _only_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
+    keys = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
+    if len(keys) != 1:
         what = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
-        raise _WrongError(
-            f"{len(found)} {what} keys of the token fit the address: name one by object= or id="
-        )
-    return found[0]
+        raise _WrongError(f"{len(keys)} {what} keys of the token fit the address: name one by object= or id=")
+    return keys[0]
 
 
 def _public(p11: Any, key: Any) -> dict[str, Any]:

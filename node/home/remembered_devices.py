@@ -42,12 +42,12 @@ def remembered(home: Home) -> dict[PublicKey, Remembered]:
     if not home.devices.exists():
         return {}
     try:
-        found = msgspec.json.decode(read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[Remembered])
+        entries = msgspec.json.decode(read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[Remembered])
     except (msgspec.MsgspecError, UnicodeError) as exc:
         raise ConfigError(
             f"{home.devices} is damaged: delete it, and run `comity key show KEY --remember`"
         ) from exc
-    return {each.key: each for each in found}
+    return {entry.key: entry for entry in entries}
 
 
 def remember(home: Home, device: Device, place: Home | None = None) -> None:
@@ -60,7 +60,7 @@ def remember(home: Home, device: Device, place: Home | None = None) -> None:
 
 
 def is_confirmed(home: Home, entry: Remembered) -> bool:
-    note = _note(home, entry)
+    note = _confirmation_file(home, entry)
     return note is not None and os.path.exists(note)  # noqa: PTH110  it raises no error
 
 
@@ -73,15 +73,15 @@ def recalled(home: Home, entry: Remembered) -> Device:
     folder = Path(entry.folder)
     device = Device(entry.address, folder, entry.key)
     if not is_confirmed(home, entry):
-        said = (
+        text = (
             f"{home.devices} names {visible_word(entry.address)}, in the folder {visible_word(entry.folder)}"
         )
         if sys.stdin.isatty():
-            sys.stderr.write(f"{said}.\nThe node can change that file. Is this your key's address? [y/N]: ")
+            sys.stderr.write(f"{text}.\nThe node can change that file. Is this your key's address? [y/N]: ")
             sys.stderr.flush()
         if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError(
-                f"{said}. The node can change that file, and you have not confirmed this address, so it was not used."
+                f"{text}. The node can change that file, and you have not confirmed this address, so it was not used."
                 " Name your key with --organization-key or COMITY_ORGANIZATION_KEY, or confirm it at a terminal"
             )
         _confirm(home, entry)
@@ -90,18 +90,18 @@ def recalled(home: Home, entry: Remembered) -> Device:
 
 def _confirm(home: Home, entry: Remembered) -> None:
     # Without the note, the user is asked each time.
-    if (note := _note(home, entry)) is not None:
+    if (note := _confirmation_file(home, entry)) is not None:
         with suppress(OSError):
             note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             note.touch()
 
 
-def _note(home: Home, entry: Remembered) -> Path | None:
+def _confirmation_file(home: Home, entry: Remembered) -> Path | None:
     """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
     with suppress(ConfigError):
         folder, place = state_folder().with_name("comity-keys"), home.path.resolve()
         # The path as written counts, too: the node could turn a folder of its own into a link.
-        if not any(each.resolve() == place for each in (*folder.parents, *folder.resolve().parents)):
+        if not any(parent.resolve() == place for parent in (*folder.parents, *folder.resolve().parents)):
             return folder / sha256(os.fsencode(place) + b"\0" + msgspec.json.encode(entry)).hex()
     return None
 

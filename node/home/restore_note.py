@@ -39,8 +39,8 @@ def read_restores(home: Home) -> Sequence[Restore]:
 @lru_cache(maxsize=16)
 def _read(path: Path, written_ns: int, _inode: int) -> Sequence[Restore]:
     with suppress(ConfigError, msgspec.DecodeError):
-        found: Sequence[Restore] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
-        return found
+        restores: Sequence[Restore] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
+        return restores
     return (Restore(0, written_ns // 1_000_000_000, written_ns // 1_000),)
 
 
@@ -72,7 +72,7 @@ def undone(home: Home, since: int = 0) -> list[str]:
     A restore from before the period is named, too, unless the operator had confirmed it by then.
     """
     restores = read_restores(home)
-    said: list[str] = []
+    sentences: list[str] = []
     for place, restore in enumerate(restores):
         confirmed = next((later.confirmed for later in restores[place:] if later.confirmed), 0)
         if 0 < confirmed < since:
@@ -82,8 +82,8 @@ def undone(home: Home, since: int = 0) -> list[str]:
             if confirmed
             else "The operator has not confirmed its lists and credentials."
         )
-        said.append(f"{undone_by(restore)} {state}")
-    return said
+        sentences.append(f"{undone_by(restore)} {state}")
+    return sentences
 
 
 def undone_by(restore: Restore) -> str:

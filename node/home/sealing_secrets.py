@@ -30,7 +30,7 @@ def _place(home: Home, name: bytes) -> Path:
     return home.keys / f"sealing-{name.hex()}.secret"
 
 
-def _listed(home: Home) -> list[bytes]:
+def _listed_ids(home: Home) -> list[bytes]:
     path = home.keys / _IDS
     text = read_file(path, IDS_BYTES_MAX)[0].decode(errors="replace") if path.exists() else ""
     return list(map(bytes.fromhex, re.findall(r"\b[0-9a-f]{16}\b", text)))
@@ -53,8 +53,8 @@ def secret_named(home: Home, name: bytes) -> bytes:
 
 def all_secrets(home: Home) -> dict[bytes, bytes]:
     """The secrets that a home has, by their ids. Raises: ConfigError: a file cannot be read."""
-    found = (read_file(each, SECRET_BYTES)[0] for each in sorted(home.keys.glob("sealing-*.secret")))
-    return {secret_id(each): each for each in found}
+    held = (read_file(path, SECRET_BYTES)[0] for path in sorted(home.keys.glob("sealing-*.secret")))
+    return {secret_id(secret): secret for secret in held}
 
 
 def sealing_secret(home: Home) -> bytes:
@@ -63,7 +63,7 @@ def sealing_secret(home: Home) -> bytes:
     Raises:
         ConfigError: there is none yet, or as `secret_named`.
     """
-    if not (listed := _listed(home)):
+    if not (listed := _listed_ids(home)):
         raise ConfigError(
             f"nothing is sealed before a backup holds the secret: run `comity node backup FILE --home {home.word}`"
         )
@@ -76,7 +76,7 @@ def files_for_backup(home: Home, *, renew: bool) -> dict[str, bytes]:
     Raises:
         ConfigError: as `secret_named`. A backup without that secret could replace the last one that has it.
     """
-    listed = _listed(home)
+    listed = _listed_ids(home)
     held = {name: secret for name, secret in all_secrets(home).items() if name not in listed}
     try:
         held |= {name: secret_named(home, name) for name in listed}

@@ -83,8 +83,8 @@ def server_files(home: Home, config: Config, now: int) -> tuple[Path, Path]:
         return home.path / config.workers_certificate_file, home.path / config.workers_key_file
     path = home.worker_server
     issuer, names = _authority(home, now), names_of(config)
-    if not _serves(path, issuer, names, now):
-        write_file(path, _server(issuer, names, now))
+    if not _is_still_good(path, issuer, names, now):
+        write_file(path, _new_server_pem(issuer, names, now))
     return path, path
 
 
@@ -101,11 +101,11 @@ def server_certificate(home: Home, config: Config) -> x509.Certificate:
 def hosts_in(certificate: x509.Certificate) -> frozenset[str]:
     """The names and addresses for which a certificate holds."""
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return frozenset()
     return frozenset(
-        (*found.get_values_for_type(x509.DNSName), *map(str, found.get_values_for_type(x509.IPAddress)))
+        (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
     )
 
 
@@ -160,7 +160,7 @@ _ANEW: Final = (
 def _make_authority(path: Path, now: int) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node, for its workers")])
-    made = (
+    certificate = (
         _builder(name, name, key, now, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
@@ -168,18 +168,18 @@ def _make_authority(path: Path, now: int) -> None:
     )
     path.parent.mkdir(mode=0o700, exist_ok=True)
     try:
-        write_file(path, _pem(key, made), replace=False)
+        write_file(path, _pem(key, certificate), replace=False)
     except ConfigError:
         # A command and the node may make it at the same time. The first one counts.
         if not path.exists():
             raise
 
 
-def _server(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
+def _new_server_pem(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node")])
     authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key())
-    made = (
+    certificate = (
         _builder(subject, issuer.certificate.subject, key, now, SERVER_DAYS)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
@@ -188,20 +188,20 @@ def _server(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
         .add_extension(authority, critical=False)
         .sign(issuer.key, SHA256())
     )
-    return _pem(key, made)
+    return _pem(key, certificate)
 
 
-def _serves(path: Path, issuer: _Issuer, names: Sequence[str], now: int) -> bool:
+def _is_still_good(path: Path, issuer: _Issuer, names: Sequence[str], now: int) -> bool:
     """Whether the certificate in a file is still good for some time, for all names, and from this authority."""
     if not path.exists():
         return False
     try:
-        found = _certificates(path)[0]
-        found.verify_directly_issued_by(issuer.certificate)
+        certificate = _certificates(path)[0]
+        certificate.verify_directly_issued_by(issuer.certificate)
     except (ConfigError, ValueError, TypeError, InvalidSignature):
         return False
-    ends = found.not_valid_after_utc - timedelta(days=RENEW_DAYS)
-    return hosts_in(found) == frozenset(names) and ends.timestamp() > now
+    ends = certificate.not_valid_after_utc - timedelta(days=RENEW_DAYS)
+    return hosts_in(certificate) == frozenset(names) and ends.timestamp() > now
 
 
 def _builder(

@@ -110,28 +110,28 @@ class AgentRequests:
         )
 
     def get(self, request: str) -> AgentRequest | None:
-        return next(iter(self._found("id = ?", request, limit=1)), None)
+        return next(iter(self._select("id = ?", request, limit=1)), None)
 
     def of_agent(self, agent: str, limit: int, before: str = "", since: int = 0) -> list[AgentRequest]:
         """The requests of an agent, the newest first. `before` is the id of the last request of the previous page."""
         if not before:
-            return self._found("agent = ? AND at >= ?", agent, since, limit=limit)
+            return self._select("agent = ? AND at >= ?", agent, since, limit=limit)
         earlier = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
-        return self._found(earlier, agent, since, before, limit=limit)
+        return self._select(earlier, agent, since, before, limit=limit)
 
     def opening(self, agent: str, limit: int) -> list[AgentRequest]:
         """The requests of an agent whose permits may serve further queries, the newest first."""
-        return self._found("agent = ? AND opens", agent, limit=limit)
+        return self._select("agent = ? AND opens", agent, limit=limit)
 
     def with_statement(self, digest: bytes) -> AgentRequest | None:
-        return next(iter(self._found("statement = ?", digest, limit=1)), None)
+        return next(iter(self._select("statement = ?", digest, limit=1)), None)
 
     def count(self, subject: str, since: int) -> int:
         """The counted requests since a time, of a subject and of all its delegates."""
         asked = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
         return sum(count for (count,) in self._rows(asked, since, f" {subject} "))
 
-    def _found(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
+    def _select(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
         asked = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
         return [msgspec.json.decode(data, type=AgentRequest) for (data,) in self._rows(asked, *values, limit)]
 

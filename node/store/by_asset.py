@@ -59,8 +59,8 @@ def rows_of(record: FiledRecord) -> Iterator[TableRow]:
                 asset, record.at, record.place, record.member, intent.run.run, min(keys), max(keys)
             )
         yield from (InputRow(version, promoted=False, row=record.place) for version in intent.inputs())
-    elif record.kind == "actuation" and (made := record.read(Actuation)) is not None:
+    elif record.kind == "actuation" and (actuation := record.read(Actuation)) is not None:
         promoted = record.has_outcome("promoted")
         if promoted:
-            yield VersionRow(made.asset, record.place, made.subjects is not None)
-        yield from (InputRow(version, promoted, record.place) for version in made.inputs)
+            yield VersionRow(actuation.asset, record.place, actuation.subjects is not None)
+        yield from (InputRow(version, promoted, record.place) for version in actuation.inputs)

@@ -237,7 +237,7 @@ class Database:
         """
         with self._write_lock, self._translated:
             if self._depth:
-                yield from self._inner(durable=durable)
+                yield from self._nested_batch(durable=durable)
                 return
             self._begin(durable=durable)
             try:
@@ -265,7 +265,7 @@ class Database:
         self._depth, self._durable, self._spoilt = 1, durable, False
         self._writing_thread = threading.get_ident()
 
-    def _inner(self, *, durable: bool) -> Generator[None, None, None]:
+    def _nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
         if durable and not self._durable:
             raise LocalProtocolError("a durable write inside of a batch that is not durable")
         self._depth += 1
@@ -299,8 +299,8 @@ class Database:
         """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
         last = self._last.get((counter, scope))
         if last is None:
-            (found,) = self._run(statement, **values).fetchone()
-            last = first - 1 if found is None else int(found)
+            (highest,) = self._run(statement, **values).fetchone()
+            last = first - 1 if highest is None else int(highest)
         self._last[counter, scope] = last + 1
         return last + 1
 

@@ -141,18 +141,18 @@ class History:
         self.read: dict[bytes, Stored] = {}
 
     def find(self, wanted: bytes) -> Stored | None:
-        found = self.read.get(wanted)
-        if found is None:
-            (found,) = self._all("records WHERE id = ?", wanted) or (None,)
-        return found
+        record = self.read.get(wanted)
+        if record is None:
+            (record,) = self._all("records WHERE id = ?", wanted) or (None,)
+        return record
 
     def about(self, subject: bytes) -> list[Stored]:
         """The records whose header names a subject."""
         tables = ("subjects", "unfiled")[: 1 + self.is_misfiled]
-        found = (
+        records = (
             e for t in tables for e in self._all(f"{t} JOIN records USING (row) WHERE subject = ?", subject)
         )
-        return list({each.id: each for each in found if subject in each.header.subject}.values())
+        return list({record.id: record for record in records if subject in record.header.subject}.values())
 
     def governance(self, *kinds: str) -> list[Stored]:
         """The records of some kinds in the governance log."""
@@ -163,10 +163,10 @@ class History:
         ]
 
     def _all(self, source: str, *values: object) -> list[Stored]:
-        found = [each for each in map(_stored, self._run(f"{_PARTS} {source}", values)) if each is not None]
-        for record in found:
+        records = [r for r in map(_stored, self._run(f"{_PARTS} {source}", values)) if r is not None]
+        for record in records:
             self.read[record.id] = record
-        return found
+        return records
 
     def between(self, kind: str, since: int, before: int) -> Iterator[Stored]:
         """The records of a kind that state a time in a period, the oldest first."""
@@ -174,7 +174,7 @@ class History:
         statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
         last = (since, b"")
         while rows := self._run(statement, (kind, *last, before, self.coalition, PAGE)).fetchall():
-            yield from (each for each in map(_stored, rows) if each is not None and each.header.kind == kind)
+            yield from (r for r in map(_stored, rows) if r is not None and r.header.kind == kind)
             last = (rows[-1][4], rows[-1][0])
 
     def count(self, kind: str, since: int, before: int) -> int:
@@ -198,8 +198,8 @@ class History:
     def rows_withheld(self, version: Stored) -> int:
         """The rows that obligations took from a version, as far as the store still has their number."""
         statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
-        made = version.body
-        return int(self._run(statement, (made.intent, made.asset, made.partition)).fetchone()[0])
+        body = version.body
+        return int(self._run(statement, (body.intent, body.asset, body.partition)).fetchone()[0])
 
     def cosigned_at(self) -> dict[str, int]:
         """By witness: the time of its newest cosignature."""
@@ -216,8 +216,8 @@ class History:
         return self._time("copied")
 
     def _time(self, fact: str) -> int:
-        found = self._run("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (fact,)).fetchone()
-        return int(found[0]) if found is not None and has_form(found[0], Timestamp) else 0
+        row = self._run("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (fact,)).fetchone()
+        return int(row[0]) if row is not None and has_form(row[0], Timestamp) else 0
 
 
 @contextmanager

@@ -23,7 +23,7 @@ class TableRow(msgspec.Struct, frozen=True, gc=False):
         """A row from its columns. SQLite takes any type in any column: a value of a wrong type is read as empty."""
         kinds = (_KINDS.get(cls.__annotations__[name]) for name in cls.__struct_fields__)
         pairs = zip(values, kinds, strict=True)
-        return cls(*(each if kind is None or isinstance(each, kind) else kind() for each, kind in pairs))
+        return cls(*(value if kind is None or isinstance(value, kind) else kind() for value, kind in pairs))
 
 
 class VerifiedMark(TableRow, frozen=True):

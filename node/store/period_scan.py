@@ -96,12 +96,12 @@ class PeriodScan(Scan):
         return [kept[0] for kept in checkpoints if kept not in spare]
 
     def leaves(
-        self, first: int, end: int, shown: range, told: Callable[[str, int, int], object]
+        self, first: int, end: int, shown: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
         self._store.connection.executemany(
             _FILL, ((place, place + self._first) for place in range(first, end))
         )
-        return super().leaves(first, end, shown, told)
+        return super().leaves(first, end, shown, progress)
 
     def root_of(self, place: int, count: int) -> bytes:
         """The root of a whole subtree, as the node has stored it, or else from its leaves."""

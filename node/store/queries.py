@@ -72,10 +72,10 @@ class Store(Database):
     """The ids of this node's keys. Their records are appended to the log, also if a peer sends them back."""
 
     def _matching(
-        self, query: str, given: Mapping[str, Any], /, *conditions: str, **values: Any
+        self, query: str, equal: Mapping[str, Any], /, *conditions: str, **values: Any
     ) -> list[Row]:
         """The rows of a query that also meet the optional conditions (`narrowed`)."""
-        return self._rows(narrowed(query, given, *conditions), **given, **values)
+        return self._rows(narrowed(query, equal, *conditions), **equal, **values)
 
     def _filed(self, statement: str, /, **values: Any) -> list[FiledRecord]:
         return [FiledRecord(*row) for row in self._rows(statement, **values)]
@@ -151,8 +151,8 @@ class Store(Database):
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
         """The records that are held, in the order asked for."""
-        found = (self._rows(sql_statements.RECORD, id=record_id) for record_id in ids)
-        return [record_of(row) for rows in found for row in rows]
+        answers = (self._rows(sql_statements.RECORD, id=record_id) for record_id in ids)
+        return [record_of(row) for rows in answers for row in rows]
 
     def holds(self, ids: Iterable[bytes]) -> frozenset[bytes]:
         """The ids of those records that are held, with or without a body."""
@@ -180,9 +180,9 @@ class Store(Database):
             execution: only records of the execution log. Adverse records are not in it, and any member may publish many
                 of them.
         """
-        given, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
+        equal, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
-        return [record_of(row) for row in self._matching(sql_statements.ABOUT, given, *conditions, **values)]
+        return [record_of(row) for row in self._matching(sql_statements.ABOUT, equal, *conditions, **values)]
 
     def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[FiledRecord]:
         """The records that `about(subject)` would find, after a given place (0: all).
@@ -212,7 +212,7 @@ class Store(Database):
         `before` is the (`at`, id) of the last record on the previous page. A search by `name` uses an index for
         governance records. For other kinds it reads all records of the kind.
         """
-        given, conditions = {"coalition": coalition, "member": member, "name": name}, list[str]()
+        equal, conditions = {"coalition": coalition, "member": member, "name": name}, list[str]()
         if since:
             conditions.append("at >= :since")
         if before is not None:
@@ -223,7 +223,7 @@ class Store(Database):
         at, last = before or (None, None)
         values = {"kind": kind, "since": since, "at": at, "id": last, "limit": limit}
         return [
-            record_of(row) for row in self._matching(sql_statements.OF_KIND, given, *conditions, **values)
+            record_of(row) for row in self._matching(sql_statements.OF_KIND, equal, *conditions, **values)
         ]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
@@ -312,7 +312,7 @@ class Store(Database):
         An intent for several partitions counts for each `partition` from its first to its last.
         With `by_arrival`, the last intent of a second comes first. `before` cannot continue that order.
         """
-        given, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
+        equal, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
             conditions.append(":partition BETWEEN first_partition AND last_partition")
         if before is not None:
@@ -320,7 +320,7 @@ class Store(Database):
         at, last = before or (None, None)
         values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
         statement = sql_statements.ASKING_BY_ARRIVAL if by_arrival else sql_statements.ASKING
-        return [row[0] for row in self._matching(statement, given, *conditions, **values, limit=limit)]
+        return [row[0] for row in self._matching(statement, equal, *conditions, **values, limit=limit)]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
         """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
@@ -343,10 +343,10 @@ class Store(Database):
         """As `versions`, those that have a version among their inputs."""
         return self._filed(sql_statements.MADE_FROM, version=version, after=after, limit=limit)
 
-    def add_input(self, version: bytes, made: bytes) -> None:
+    def add_input(self, version: bytes, actuation: bytes) -> None:
         """Let `made_from(version)` find a held actuation whose body does not name the version."""
         with self.batch():
-            self._run(sql_statements.ADD_INPUT, version=version, id=made)
+            self._run(sql_statements.ADD_INPUT, version=version, id=actuation)
 
     def readers(self, versions: Iterable[bytes]) -> set[int]:
         """The places of the intents and actuations that read one of some versions."""
@@ -355,10 +355,10 @@ class Store(Database):
     def at_places(self, places: Iterable[int]) -> list[FiledRecord]:
         """The records that are held, in the order asked for."""
         with self._reading() as connection:
-            found = (
+            rows = (
                 connection.execute(sql_statements.AT_PLACE, {"row": place}).fetchone() for place in places
             )
-            return [FiledRecord(*row) for row in found if row is not None]
+            return [FiledRecord(*row) for row in rows if row is not None]
 
     # The feeds of peers
 
@@ -412,9 +412,9 @@ class Store(Database):
             LocalProtocolError: not a start.
         """
         require_kind(record, "start")
-        made, coalition = (partition, *also), coalition_of(record)
+        partitions, coalition = (partition, *also), coalition_of(record)
         return self._once(
-            [start_slot(coalition, permit, asset, each, attempt) for each in made], record, durable=True
+            [start_slot(coalition, permit, asset, key, attempt) for key in partitions], record, durable=True
         )
 
     def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
@@ -480,13 +480,13 @@ class Store(Database):
         Raises:
             LocalProtocolError: more than `STATUSES_MAX` statuses.
         """
-        given = {"dedup": dedup, "run": run, "step": step}
+        equal = {"dedup": dedup, "run": run, "step": step}
         wanted = wanted_statuses(status)
         if wanted == ():
             return []
         statuses = {f"status_{index}": word for index, word in enumerate(wanted or ())}
         conditions = [f"status IN ({', '.join(f':{name}' for name in statuses)})"] if statuses else []
-        rows = self._matching(sql_statements.INTENTS, given, *conditions, **statuses, limit=limit)
+        rows = self._matching(sql_statements.INTENTS, equal, *conditions, **statuses, limit=limit)
         return [IntentRow(*row) for row in rows]
 
     def standings(self) -> dict[str, int]:
@@ -535,8 +535,8 @@ class Store(Database):
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
         """Heads of an asset in the order of coalition and partition, all of them without a limit."""
-        given = {"partition": partition, "coalition": coalition}
-        rows = self._matching(sql_statements.HEADS, given, asset=asset, limit=limit)
+        equal = {"partition": partition, "coalition": coalition}
+        rows = self._matching(sql_statements.HEADS, equal, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
     def heads_of(self, asset: str, partitions: Collection[str], coalition: bytes) -> list[Head]:
@@ -605,10 +605,10 @@ def about_of_all(
 
     So a member that writes many records about a subject does not hide the records of other members.
     """
-    found = store.about(subject, kind, execution=True)
-    if len(found) < QUERY_ROWS_MAX:
-        return found
-    return [each for name in members for each in store.about(subject, kind, member=name, execution=True)]
+    records = store.about(subject, kind, execution=True)
+    if len(records) < QUERY_ROWS_MAX:
+        return records
+    return [record for name in members for record in store.about(subject, kind, member=name, execution=True)]
 
 
 def assets_below(store: Store, domain: str, coalition: bytes) -> Iterator[str]:

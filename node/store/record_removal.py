@@ -81,11 +81,11 @@ class PrunedStore:
 
     def said_about(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
         """The records of one kind by a member that speak of a version."""
-        given = {"kind": kind, "member": member}
+        equal = {"kind": kind, "member": member}
         # SQLite takes a negative limit for none.
-        values = {**given, "subject": version, "after": b"", "limit": -1}
+        values = {**equal, "subject": version, "after": b"", "limit": -1}
         with self._translated:
-            return [record_of(row) for row in self._connection.execute(narrowed(ABOUT, given), values)]
+            return [record_of(row) for row in self._connection.execute(narrowed(ABOUT, equal), values)]
 
     def records(self) -> Iterator[tuple[int, SignedRecord]]:
         """All records, each with its row, in the order in which they were stored."""
@@ -107,8 +107,8 @@ class PrunedStore:
     def newest_rows(self) -> frozenset[int]:
         """The rows that have to stay, because the next records are numbered after them."""
         with self._translated:
-            found = [row[0] for statement in _NEWEST for row in self._connection.execute(statement)]
-        return frozenset(row for row in found if row is not None)
+            rows = [row[0] for statement in _NEWEST for row in self._connection.execute(statement)]
+        return frozenset(row for row in rows if row is not None)
 
     def leaves_among(self, rows: Sequence[int]) -> tuple[int, int]:
         """The number of leaves that stand for the records in some rows, and the position after the last of them."""

@@ -84,8 +84,8 @@ class Scan:
         self.kept = {
             origin: self._needed(run(_KEPT, (origin, since - LATE_S)).fetchall()) for origin in self.logs
         }
-        self.witnessed = {each: run(_WITNESSED, (each,)).fetchall() for each in self.logs}
-        self.is_set_back = any(each[2] for each in logs[-1:])
+        self.witnessed = {origin: run(_WITNESSED, (origin,)).fetchall() for origin in self.logs}
+        self.is_set_back = any(log[2] for log in logs[-1:])
         run("COMMIT")
         run("CREATE INDEX places_id ON places (id)")
 
@@ -102,7 +102,7 @@ class Scan:
         return [note for note, _, _ in checkpoints]
 
     def records(
-        self, add: Callable[[str], None], told: Callable[[str, int, int], object]
+        self, add: Callable[[str], None], progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Heading, int | None, bool]]:
         """Each record with a sound header: its id, its header, its first place, and whether it is numbered as own.
 
@@ -112,8 +112,8 @@ class Scan:
         (first, last), (since, before) = self._rows, self._period
         while first <= last:
             rows = self._run(_RECORDS.format(self._SOURCE), (first, last, _PAGE))
-            told("checking the store", max(first, 0), last)
-            found, first = list[tuple[bytes, Heading, int | None, bool]](), last + 1
+            progress("checking the store", max(first, 0), last)
+            page, first = list[tuple[bytes, Heading, int | None, bool]](), last + 1
             for row, record, data, body, own_index, subjects, place, *columns in rows:
                 first, header = row + 1, heading_of(record, data)
                 if header is None:
@@ -127,11 +127,11 @@ class Scan:
                     add(f"The store's index differs from the signed {header.named(record)} in: {changed}.")
                 if place is not None and since <= header.at < before:
                     self.places = [min([place, *self.places]), max([place, *self.places])]
-                found.append((record, header, place, own_index is not None))
-            yield from found
+                page.append((record, header, place, own_index is not None))
+            yield from page
 
     def _differences(self, row: int, record: bytes, header: Heading, columns: list[Any]) -> str:
-        log, subjects = KINDS[header.kind].log_of(header.outcome), [each.hex() for each in header.subject]
+        log, subjects = KINDS[header.kind].log_of(header.outcome), [named.hex() for named in header.subject]
         coalition = header.coalition or record
         signed = [header.kind, header.at, header.member, coalition, log, log == "governance", subjects]
         if signed == columns:
@@ -152,14 +152,14 @@ class Scan:
             [(-1, b"")],
         )
         while page := self._run(statement, (*page[-1], _PAGE)).fetchall():
-            yield from filter(None, (self._store.find(each) for _, each in page))
+            yield from filter(None, (self._store.find(record) for _, record in page))
 
     def leaves(
-        self, first: int, end: int, shown: range, told: Callable[[str, int, int], object]
+        self, first: int, end: int, shown: range, progress: Callable[[str, int, int], object]
     ) -> Iterator[tuple[bytes, Any]]:
         """The ids at some places, each with None if its record is gone, or else, within `shown`, with its header."""
         for begin in range(first, end, _PAGE):
-            told("writing the log", begin, end)
+            progress("writing the log", begin, end)
             for record, header in self._run(
                 _LEAVES, (shown.start, shown.stop, begin, min(begin + _PAGE, end))
             ).fetchall():

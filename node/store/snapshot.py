@@ -45,9 +45,9 @@ def require_sound(store: Path) -> None:
         StoreError: the file is damaged, or is not a store.
     """
     with reading(store) as connection:
-        said = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
-    if said != ["ok"]:
-        raise StoreError(f"store {store} is damaged: {'; '.join(said)}")
+        findings = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
+    if findings != ["ok"]:
+        raise StoreError(f"store {store} is damaged: {'; '.join(findings)}")
 
 
 def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) -> list[SignedRecord]:
@@ -56,11 +56,11 @@ def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) ->
     Raises:
         StoreError: there is no store, or it cannot be read.
     """
-    given = {"coalition": coalition, "member": member}
+    equal = {"coalition": coalition, "member": member}
     # SQLite takes a negative limit for none.
-    values = {**given, "kind": kind, "limit": -1}
+    values = {**equal, "kind": kind, "limit": -1}
     with reading(store) as connection:
-        return [record_of(row) for row in connection.execute(narrowed(OF_KIND, given), values)]
+        return [record_of(row) for row in connection.execute(narrowed(OF_KIND, equal), values)]
 
 
 @contextmanager

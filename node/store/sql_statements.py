@@ -150,7 +150,7 @@ CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AN
 def narrowed(query: str, given: Mapping[str, object], *conditions: str) -> str:
     """The query with more conditions. Each column in `given` has to equal its parameter, unless the value is None."""
     equal = [f"{name} = :{name}" for name, value in given.items() if value is not None]
-    return query.format("".join(f" AND {each}" for each in (*equal, *conditions)))
+    return query.format("".join(f" AND {condition}" for condition in (*equal, *conditions)))
 
 
 def write(connection: sqlite3.Connection, table: str, columns: Mapping[str, object]) -> None:

@@ -199,4 +199,4 @@ CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
 
 def definitions(since: int = 0) -> Iterator[str]:
     """The statements that create the tables that are missing in a store of schema `since`. 0 is an empty store."""
-    return (each for schema, text in _TABLES.items() if schema > since for each in text.split(";\n"))
+    return (sql for schema, text in _TABLES.items() if schema > since for sql in text.split(";\n"))

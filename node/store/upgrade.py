@@ -101,9 +101,9 @@ def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
         else:
             # The version was made in one of the less harmful ways, and has replaced no other version.
             del versions[1:]
-        for generation, made, realm in versions:
+        for generation, version, realm in versions:
             for filed in names_raised(asset, realm):
-                head = Head(coalition, filed, partition, generation, made)
+                head = Head(coalition, filed, partition, generation, version)
                 connection.execute(sql_statements.RAISE_HEAD, columns_of(head))
 
 
@@ -114,12 +114,12 @@ def _back_to_production(
     realm = ""
     while newest is not None and realm != PRODUCTION:
         row = connection.execute(sql_statements.RECORD, {"id": newest}).fetchone()
-        made = decoded(record_of(row), Actuation) if row is not None else None
-        if made is None:
+        version = decoded(record_of(row), Actuation) if row is not None else None
+        if version is None:
             return
-        realm = made.record.header.realm
-        yield made.body.generation, made.id, realm
-        newest = made.body.previous
+        realm = version.record.header.realm
+        yield version.body.generation, version.id, realm
+        newest = version.body.previous
 
 
 # To schema 5
@@ -128,7 +128,7 @@ def _back_to_production(
 def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]) -> None:
     """Fill the tables of `by_asset`, and remove the rows of `subjects` that stood in for them."""
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
-    told = time.monotonic()
+    reported_at = time.monotonic()
     for coalition, *columns in connection.execute(_TO_FILE):
         record = FiledRecord(*columns)
         for row in rows_of(record):
@@ -136,8 +136,8 @@ def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]
             if isinstance(row, InputRow) and row.promoted:
                 used = b"used" + sha256(pack([coalition, row.version]))
                 connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
-        if time.monotonic() - told >= TELL_EVERY_S:
-            told = time.monotonic()
+        if time.monotonic() - reported_at >= TELL_EVERY_S:
+            reported_at = time.monotonic()
             tell(99 * record.place // last)
     # The remaining inputs are versions of other coalitions, which no body names. Their digest stays their key.
     connection.execute(f"INSERT INTO inputs SELECT substr(subject, 5), 1, row {_HASHED}", (b"used",))
