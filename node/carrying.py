@@ -64,7 +64,7 @@ class _VoucherCollector:
 
     upper: Service
     lower: Service
-    _made: list[_CrossedVersion] = field(default_factory=list[_CrossedVersion])
+    _crossed: list[_CrossedVersion] = field(default_factory=list[_CrossedVersion])
     _crossings: dict[tuple[bytes, str], tuple[ToVouch, ...]] = field(
         default_factory=dict[tuple[bytes, str], tuple[ToVouch, ...]]
     )
@@ -102,36 +102,39 @@ class _VoucherCollector:
         )
         if seen != self._seen or trio.current_time() >= self._due:
             self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
-            while await self.upper.call(self._read_made):
+            while await self.upper.call(self._read_crossed):
                 pass
             crossings: list[ToVouch] = []
-            for at in range(0, len(self._made), AT_ONCE):
-                crossings += await self.upper.call(self._still_wanted, self._made[at : at + AT_ONCE])
+            for at in range(0, len(self._crossed), AT_ONCE):
+                crossings += await self.upper.call(self._still_wanted, self._crossed[at : at + AT_ONCE])
             await self._round(crossings, self._doubted)
 
     def _from_before_restore(self) -> frozenset[bytes]:
         """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
         core, restores = self.upper.core, self.upper.core.restored.read()
         own = standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
-        here = (each.record for each in own if each.recognition.coalition == self.lower.core.coalition)
-        return frozenset(each.id for each in here if not restores[-1].predates(each.record))
+        vouchers = (held.record for held in own if held.recognition.coalition == self.lower.core.coalition)
+        return frozenset(voucher.id for voucher in vouchers if not restores[-1].predates(voucher.record))
 
-    def _read_made(self) -> bool:
+    def _read_crossed(self) -> bool:
         """Read some more of the own versions that have crossings. Returns whether there were any."""
         core = self.upper.core
         filed = core.store.filed(CARRIED, self._place, AT_ONCE)
-        for made in core.holdings.get_all((each.id for each in filed), Actuation):
-            body, which = made.body, (made.body.intent, made.body.asset)
+        for version in core.holdings.get_all((entry.id for entry in filed), Actuation):
+            body, output = version.body, (version.body.intent, version.body.asset)
             if (
-                which not in self._crossings
+                output not in self._crossings
                 and (intent := core.holdings.get(body.intent, Intent)) is not None
             ):
-                groups = (each for each in intent.body.classes if each.asset == body.asset)
-                self._crossings[which] = tuple(crossings_from(core, self.lower.core, intent, groups))
-            if crossings := self._crossings.get(which):
-                self._made.append(
+                groups = (group for group in intent.body.classes if group.asset == body.asset)
+                self._crossings[output] = tuple(crossings_from(core, self.lower.core, intent, groups))
+            if crossings := self._crossings.get(output):
+                self._crossed.append(
                     _CrossedVersion(
-                        made.id, made.header.at, (body.asset, body.partition, made.header.realm), crossings
+                        version.id,
+                        version.header.at,
+                        (body.asset, body.partition, version.header.realm),
+                        crossings,
                     )
                 )
         self._place = filed[-1].place if filed else self._place
@@ -143,38 +146,39 @@ class _VoucherCollector:
         wanted = (
             m for m in versions if since < m.at or any(h.actuation == m.id for h in own_heads(core, *m.slot))
         )
-        return [each for made in wanted for each in made.crossings]
+        return [crossing for version in wanted for crossing in version.crossings]
 
     def _under_way(self) -> list[ToVouch]:
         """The crossings of the intents that wait, or may still begin."""
         core, now = self.upper.core, self.upper.core.clock.now()
         open_ones = [
-            each
-            for each in core.requester.tracked_intents()
-            if each.standing in UNDECIDED or (each.permit is not None and now < each.permit.body.expires)
+            filed
+            for filed in core.requester.tracked_intents()
+            if filed.standing in UNDECIDED or (filed.permit is not None and now < filed.permit.body.expires)
         ]
-        found = (
-            crossings_from(core, self.lower.core, each.intent, each.intent.body.classes) for each in open_ones
+        by_intent = (
+            crossings_from(core, self.lower.core, filed.intent, filed.intent.body.classes)
+            for filed in open_ones
         )
-        return [each for some in found for each in some]
+        return [crossing for crossings in by_intent for crossing in crossings]
 
-    async def _round(self, made: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
+    async def _round(self, crossed: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
         under_way = await upper.call(self._under_way)
-        crossings = list({id(each): each for each in (*under_way, *made)}.values())
-        looked: dict[bytes, CrossingCheck] = {}
+        crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
+        checks: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), AT_ONCE):
-            looked |= await upper.call(
+            checks |= await upper.call(
                 partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
             )
-        collections = await upper.call(self._planned, looked, doubted)
+        collections = await upper.call(self._plan_round, checks, doubted)
         held = await self._not_cleared(
             [crossing for due in collections for crossing in due.request.crossings]
         )
         if held:
             # The other crossings of a statement do not wait for them.
-            cleared = {entry: looked[entry] for entry in looked.keys() - held}
+            cleared = {entry: checks[entry] for entry in checks.keys() - held}
             collections = await upper.call(self._carrier.plan, cleared, core.clock.now())
         is_whole = not held
         for collection in collections:
@@ -183,19 +187,21 @@ class _VoucherCollector:
         if not is_whole:
             self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
             self._due = min(self._due, trio.current_time() + self._pause)
-        elif made:
+        elif crossed:
             self._pause = 0.0
 
-    def _planned(self, looked: dict[bytes, CrossingCheck], doubted: frozenset[bytes]) -> list[PendingVoucher]:
+    def _plan_round(
+        self, checks: dict[bytes, CrossingCheck], doubted: frozenset[bytes]
+    ) -> list[PendingVoucher]:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
-        for entry, check in looked.items():
+        for entry, check in checks.items():
             if check.objection is not None:
                 self._note([entry], check.objection)
-        if taken_back := carrier.to_take_back(looked, now, doubted):
+        if taken_back := carrier.to_take_back(checks, now, doubted):
             log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
-        if said := [*carrier.newer_epochs(now), *taken_back]:
-            core.publish(said)
-        return carrier.plan(looked, now)
+        if records := [*carrier.newer_epochs(now), *taken_back]:
+            core.publish(records)
+        return carrier.plan(checks, now)
 
     async def _not_cleared(self, crossings: Sequence[ToVouch]) -> set[bytes]:
         """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
@@ -230,7 +236,7 @@ class _VoucherCollector:
                     answer = await lower.call(answer_peer, lower.core, payload, admitted=True)
                 else:
                     answer = await lower.answer_of(member, payload)
-                request = await lower.call(_taken, collection, member, answer) if answer else None
+                request = await lower.call(_take_answer, collection, member, answer) if answer else None
             if collection.is_complete:
                 nursery.cancel_scope.cancel()
 
@@ -267,7 +273,7 @@ class _VoucherCollector:
             log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
 
 
-def _taken(collection: PendingVoucher, member: str, answer: object) -> AskVoucherFrame | None:
+def _take_answer(collection: PendingVoucher, member: str, answer: object) -> AskVoucherFrame | None:
     try:
         frame = decode_answer(answer if isinstance(answer, bytes) else b"")
     except DecodeError:
@@ -277,7 +283,7 @@ def _taken(collection: PendingVoucher, member: str, answer: object) -> AskVouche
 
 async def carry(service: Service) -> None:
     """Carry vouchers into the coalition of a service, until cancelled."""
-    core, borders = service.core, dict[CoalitionCore, _VoucherCollector]()
+    core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
     called, changed, looked_at = service.vouchers_wanted(), None, 0.0
     while True:
         is_called, called = called.is_set(), service.vouchers_wanted()
@@ -289,23 +295,24 @@ async def carry(service: Service) -> None:
         ):
             changed, looked_at = service.governance_changed(), trio.current_time()
             lower = await service.call(carried_from, core) if service.beside else []
-            borders = {
-                each: borders.get(each) or _VoucherCollector(service, service.of(each)) for each in lower
+            collectors = {
+                below: collectors.get(below) or _VoucherCollector(service, service.of(below))
+                for below in lower
             }
-        waiting = await service.call(_waiting, core) if is_called else []
-        for border in borders.values() if not core.is_set_back else ():
-            await service.unharmed("this node", partial(border.go_on, is_called=is_called))
+        waiting = await service.call(_waiting_intents, core) if is_called else []
+        for collector in collectors.values() if not core.is_set_back else ():
+            await service.unharmed("this node", partial(collector.go_on, is_called=is_called))
         for intent in waiting:
-            await service.call(_ask, core, intent)
+            await service.call(_ask_first_time, core, intent)
         with trio.move_on_after(LOOK_EVERY_S):
             await called.wait()
 
 
-def _waiting(core: CoalitionCore) -> list[bytes]:
+def _waiting_intents(core: CoalitionCore) -> list[bytes]:
     """The intents whose first ask waits for vouchers."""
-    return [each.intent.id for each in core.requester.under_way() if each.collects and not each.asks]
+    return [filed.intent.id for filed in core.requester.under_way() if filed.collects and not filed.asks]
 
 
-def _ask(core: CoalitionCore, intent: bytes) -> None:
+def _ask_first_time(core: CoalitionCore, intent: bytes) -> None:
     if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
         core.request(AskAgain(intent))

@@ -97,11 +97,11 @@ def read_home_contents(home: Home) -> HomeContents:
             f"{home.path} belongs to no coalition yet: found one with `comity coalition new`, or join one with"
             " `comity coalition join FILE`"
         )
-    found = memberships(home) if home.has_several else []
+    joined = memberships(home) if home.has_several else []
     first = HomeContents(
         home=home,
         config=config,
-        file=found[0].file if found else read_coalition(home.coalition),
+        file=joined[0].file if joined else read_coalition(home.coalition),
         node_seed=load_seed(home.key(NODE_KEY)),
         transport_seed=load_seed(home.key(TRANSPORT_KEY)),
         tokens=read_tokens(home),
@@ -111,9 +111,9 @@ def read_home_contents(home: Home) -> HomeContents:
     )
     if not home.has_several:
         return first
-    present = [each.home for each in taken_part_in(home)]
+    present = [part.home for part in taken_part_in(home)]
     own, *further = (
-        replace(first, home=each.home, file=each.file, is_past=each.home not in present) for each in found
+        replace(first, home=part.home, file=part.file, is_past=part.home not in present) for part in joined
     )
     return replace(own, further=tuple(further), unreadable=tuple(unreadable(home).items()))
 
@@ -168,7 +168,7 @@ def open_cores(
     Raises:
         ConfigError, StoreError: as `open_core`, if no coalition is left in which the node could decide.
     """
-    houses = [each for each in (house, *house.further) if each.home not in failed]
+    houses = [part for part in (house, *house.further) if part.home not in failed]
     if not house.home.has_several:
         return [(house, open_one(house))], {}
     cores: dict[Home, CoalitionCore] = {}
@@ -183,7 +183,7 @@ def open_cores(
 
     for home_contents in houses:
         attempt(home_contents)
-    if not any(each.home in cores and not each.is_past for each in houses):
+    if not any(part.home in cores and not part.is_past for part in houses):
         # If all certificates have ended, the clock may be wrong. Then nothing must be written.
         home, error = next(
             iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it has failed")))
@@ -194,7 +194,7 @@ def open_cores(
         if isinstance(errors.get(home_contents.home), CertificateEndedError):
             attempt(replace(home_contents, may_have_ended=True))
     out = {home: problem_in(error) for home, error in errors.items()} | dict(failed)
-    return [(each, cores[each.home]) for each in houses if each.home in cores], out
+    return [(part, cores[part.home]) for part in houses if part.home in cores], out
 
 
 def problem_in(error: BaseException) -> str:
@@ -211,10 +211,10 @@ class _HomeCore(WatchedCore):
 
     def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
         admission = super()._admission(offered, source)
-        own = (each for each in admission.admitted if each.member == self.identity.member)
+        own = (record for record in admission.admitted if record.member == self.identity.member)
         if self.keeper is not None:
             with _as_store_error():
-                self.keeper.add(each.body.asset for each in only(Actuation, own))
+                self.keeper.add(version.body.asset for version in only(Actuation, own))
         return admission
 
 
@@ -243,9 +243,9 @@ def _has_run_before(house: HomeContents) -> bool:
     Such a node may have written records that a new store lacks.
     """
     own = (
-        each for each in house.file.of_kind("node_certificate") if each.header.member == house.config.member
+        cert for cert in house.file.of_kind("node_certificate") if cert.header.member == house.config.member
     )
-    return house.home.has_run.exists() or len({decode_body(each, NodeCertificate).key for each in own}) > 1
+    return house.home.has_run.exists() or len({decode_body(cert, NodeCertificate).key for cert in own}) > 1
 
 
 def build_core(
@@ -269,7 +269,7 @@ def build_core(
     certificate = certificate_for(certificates, config.node, signer.public)
     if certificate is None and house.is_past:
         # The node signs nothing that counts there any more, so its keys may have changed since.
-        certificate = next((each for each in certificates if each.header.member == config.member), None)
+        certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
     if certificate is None:
         raise ConfigError(
             f"no certificate for {config.node} and the key in {house.home.key(NODE_KEY)}:"
@@ -346,21 +346,21 @@ def _begin_log(
 ) -> None:
     """Begin or check the log of the node's key, unless that key has never had a certificate in the coalition."""
     ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
-    bodies = (decode_body(each, NodeCertificate) for each in ordered)
-    of_node = [each for each in bodies if each.node == house.config.node]
-    store.node_keys = frozenset(key_id(each.key) for each in of_node)
+    bodies = (decode_body(record, NodeCertificate) for record in ordered)
+    of_node = [body for body in bodies if body.node == house.config.node]
+    store.node_keys = frozenset(key_id(body.key) for body in of_node)
     key = SigningKey.from_seed(house.node_seed).public
-    if not (own.origin or may_sign) or not any(each.key == key for each in of_node):
+    if not (own.origin or may_sign) or not any(body.key == key for body in of_node):
         return
     is_lost = house.home.has_run.exists() and _is_empty(store)
     # Each restore gives the node a new key. The node may have joined with that key, or an earlier log may name it.
-    used = {key_id(of_node[0].key), *(each.key for each in own.logs)}
-    unused = {each.hex() for each in store.node_keys - used}
-    noted = max([0, *(int(each.parameters.get("restored", 0)) for each in controls(store, "log_begins"))])
+    used = {key_id(of_node[0].key), *(earlier.key for earlier in own.logs)}
+    unused = {node_key.hex() for node_key in store.node_keys - used}
+    noted = max([0, *(int(note.parameters.get("restored", 0)) for note in controls(store, "log_begins"))])
     # A damaged note names no key.
     since = [r for r in read_restores(house.home) if r.at > noted and unused and r.key in {"", *unused}]
-    restored = (min(each.backup for each in since), since[-1].at) if since else None
-    if restored and not (own.origin or is_lost) and any(each.set_back for each in since):
+    restored = (min(restore.backup for restore in since), since[-1].at) if since else None
+    if restored and not (own.origin or is_lost) and any(restore.set_back for restore in since):
         # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
         store.take_for_copy(now)
         lost = max(restored[0], of_node[0].not_before) - MARGIN_S

@@ -143,22 +143,22 @@ async def run_node(
         StoreError: the disk failed, or another process holds the store.
     """
     try:
-        told = readiness or Readiness()
-        make_store = make_store or partial(sqlite_store, told)
-        await _run(house, ready, clock or SystemClock(), make_store, make_transport, stop, told, idle_s)
+        manager = readiness or Readiness()
+        make_store = make_store or partial(sqlite_store, manager)
+        await _run(house, ready, clock or SystemClock(), make_store, make_transport, stop, manager, idle_s)
     except BaseExceptionGroup as group:
-        ours = _first(group)
+        ours = _comity_error(group)
         if ours is None:
             raise
         raise ours from group
 
 
-def _first(group: BaseExceptionGroup[Any]) -> ComityError | None:
+def _comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
     """Return the Comity error that ended a node; None if an error of another kind is among the errors."""
-    found, rest = group.split(ComityError)
-    if found is None or (rest is not None and rest.split(trio.Cancelled)[1] is not None):
+    errors, rest = group.split(ComityError)
+    if errors is None or (rest is not None and rest.split(trio.Cancelled)[1] is not None):
         return None
-    ended: BaseException = found
+    ended: BaseException = errors
     while isinstance(ended, BaseExceptionGroup):
         ended = cast("BaseExceptionGroup[BaseException]", ended).exceptions[0]
     return ended if isinstance(ended, ComityError) else None
@@ -191,8 +191,8 @@ async def _run(
         if ended is None:
             # This comes before `ready`: from then on, somebody may end the node.
             ended = cast("trio.Event", await signals.start(ended_by_signal)) if stop is None else stop
-            ready(said := node.ready())
-            readiness.ready(f"{said.node} serves epoch {said.epoch}")
+            ready(report := node.ready())
+            readiness.ready(f"{report.node} serves epoch {report.epoch}")
             signals.start_soon(readiness.watch)
         await node.facts.until_idle(idle_s, ended)
         readiness.stopping()
@@ -227,7 +227,7 @@ async def _run(
             log.info("node_stopped", node=house.config.node)
 
 
-def _written(home: Home) -> int:
+def _written_at(home: Home) -> int:
     """When the file of a coalition was last written; 0 if there is none."""
     with suppress(OSError):
         return home.coalition.stat().st_mtime_ns
@@ -266,9 +266,9 @@ class _Node:
     _out: dict[Home, tuple[Reach, int]] = field(default_factory=dict[Home, tuple[Reach, int]])
     _services: dict[Home, Service] = field(default_factory=dict[Home, Service])
     _parts: dict[Service, _Part] = field(default_factory=dict[Service, _Part])
-    _desks: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
+    _contexts: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
     _shown: dict[str, ShownCoalition] = field(default_factory=dict[str, "ShownCoalition"])
-    _hostings: dict[str, InvitingCoalition] = field(default_factory=dict[str, InvitingCoalition])
+    _inviting: dict[str, InvitingCoalition] = field(default_factory=dict[str, InvitingCoalition])
     _has_no_port: bool = False
     _served: trio.Event = field(default_factory=trio.Event)
     _joining: trio.Lock = field(default_factory=trio.Lock)
@@ -289,7 +289,7 @@ class _Node:
         self.nursery.start_soon(self.runners.run)
         # Only in this coalition does the node gossip with nodes of earlier releases.
         leading = next(
-            (each for each in services if not (each.core.is_alone or services[each].is_past)), self.first
+            (other for other in services if not (other.core.is_alone or services[other].is_past)), self.first
         )
         handler = watched_handler(leading.handle_request, self.metrics)
         transport = WatchedTransport(make_transport(services[leading], handler), self.metrics)
@@ -323,8 +323,8 @@ class _Node:
     def _put_out(self, home: Home, problem: str) -> None:
         """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
         reach = msgspec.structs.replace(reach_of(home), problem=problem)
-        self._out[home] = reach, _written(home)
-        self.first.core.coalitions.out = [each for each, _ in self._out.values()]
+        self._out[home] = reach, _written_at(home)
+        self.first.core.coalitions.out = [note for note, _ in self._out.values()]
         log.error("coalition_out", name=reach.name, detail=problem)
         # Commands read the reason there. The disk may be full.
         with suppress(ConfigError):
@@ -339,9 +339,9 @@ class _Node:
         while isinstance(cause, BaseExceptionGroup):
             cause = cast("BaseExceptionGroup[BaseException]", cause).exceptions[0]
         if isinstance(cause, StoreError):
-            files = ((each, (each.store_at(self.house.config.store), each.reach)) for each in self._services)
-            home = next((each for each, paths in files if any(str(p) in str(cause) for p in paths)), home)
-        left = [each.core for place, each in self._services.items() if place not in {home, *self.failed}]
+            files = ((part, (part.store_at(self.house.config.store), part.reach)) for part in self._services)
+            home = next((part for part, paths in files if any(str(p) in str(cause) for p in paths)), home)
+        left = [other.core for part, other in self._services.items() if part not in {home, *self.failed}]
         if any(core.coalitions.part_in(core) == "member" for core in left):
             if not isinstance(cause, ComityError):
                 log.exception("coalition_failed", name=self._services[home].core.name)  # noqa: LOG004  the caller handles it
@@ -367,8 +367,8 @@ class _Node:
         )
         self._parts[service] = part
         await self.nursery.start(self._run_part, house, service)
-        self._hostings[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
-        self._desks[core.coalition] = self._desk(service)
+        self._inviting[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
+        self._contexts[core.coalition] = self._request_context(service)
         if house.config.page_listen:
             from comity.node.page.app import ShownCoalition
 
@@ -439,7 +439,7 @@ class _Node:
         """Open the coalitions that the home has joined meanwhile, and those that are out and have a new file."""
         async with self._joining:
             for home in self.house.home.coalitions():
-                if home in self._services or (home in self._out and self._out[home][1] == _written(home)):
+                if home in self._services or (home in self._out and self._out[home][1] == _written_at(home)):
                     continue
                 self.failed.pop(home, None)
                 # A request that ends meanwhile must not leave a core without its tasks.
@@ -495,14 +495,14 @@ class _Node:
 
     @cached_property
     def invitations(self) -> Invitations:
-        return Invitations(self.house.home, self._hostings, self.nursery)
+        return Invitations(self.house.home, self._inviting, self.nursery)
 
-    def _desk(self, service: Service) -> RequestContext:
+    def _request_context(self, service: Service) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
         from comity.node.api.context import ApiDependencies, RequestContext
 
         part = self._parts[service]
-        around = ApiDependencies(
+        dependencies = ApiDependencies(
             self.house.config,
             self.house.tokens,
             part.upkeep.addresses,
@@ -511,34 +511,34 @@ class _Node:
             self.facts,
             lambda role: self.page.link(role),  # noqa: PLW0108  the page is made when it is needed
             part.upkeep.house.home,
-            self._desks,
+            self._contexts,
             self.open_joined,
             self.runners,
             part.witnessing,
             self.invitations,
             self.site,
         )
-        return RequestContext(service, around)
+        return RequestContext(service, dependencies)
 
     async def serve(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Serve the API: on the socket in the home, and to workers if the settings say so."""
         from comity.node.api.app import create_app
 
-        desk = self._desks[self.first.core.coalition]
+        context = self._contexts[self.first.core.coalition]
         async with trio.open_nursery() as nursery:
-            await nursery.start(serve_on_socket, create_app(desk), self.house.home.socket)
+            await nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
             if self.house.config.workers_listen:
-                await nursery.start(self.serve_workers, desk)
+                await nursery.start(self.serve_workers, context)
             task_status.started()
 
-    async def serve_workers(self, desk: RequestContext, *, task_status: trio.TaskStatus[None]) -> None:
+    async def serve_workers(self, context: RequestContext, *, task_status: trio.TaskStatus[None]) -> None:
         """Serve the routes of the bridge to workers, over TLS."""
         from comity.node.api.app import create_worker_app
         from comity.node.api.worker_port import WorkerPort
 
-        port = WorkerPort(self.house.home, self.house.config, desk.core.clock)
+        port = WorkerPort(self.house.home, self.house.config, context.core.clock)
         async with trio.open_nursery() as nursery:
-            host, number = await nursery.start(port.serve, create_worker_app(desk))
+            host, number = await nursery.start(port.serve, create_worker_app(context))
             log.info("workers_served", host=host, port=number)
             task_status.started()
 

@@ -36,28 +36,28 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
     # Log lines must not mix with the output of the command.
     with ExitStack() as stack, redirect_stdout(sys.stderr):
         stores = {home.store_at(house.config.store): held} if held is not None else {}
-        paths = {each.home: each.home.store_at(house.config.store) for each in (house, *house.further)}
+        paths = {part.home: part.home.store_at(house.config.store) for part in (house, *house.further)}
         for path in paths.values():
             if path not in stores and path.exists():
                 stores[path] = stack.enter_context(closing(Store(path)))
 
-        def open_one(one: HomeContents) -> CoalitionCore:
-            if paths[one.home] not in stores:
-                raise ConfigError(f"there is no store {paths[one.home]}")
+        def open_one(contents: HomeContents) -> CoalitionCore:
+            if paths[contents.home] not in stores:
+                raise ConfigError(f"there is no store {paths[contents.home]}")
             return open_core(
                 stores.__getitem__,
                 SystemClock(),
                 Metrics(),
-                replace(one, is_for_command=True, may_have_ended=True),
+                replace(contents, is_for_command=True, may_have_ended=True),
             )
 
         opened, out = open_cores(open_one, house, {})
         first, *others = (core for _, core in opened)
         for other in others:
             first.coalitions.add(other)
-        first.coalitions.out = [reach_of(each) for each in out]
+        first.coalitions.out = [reach_of(place) for place in out]
         follow_audit_mode(first)
-        yield {each.home: core for each, core in opened}
+        yield {part.home: core for part, core in opened}
 
 
 def prune_stopped(home: Home, store: PrunedStore, planned: Plan) -> bool:

@@ -151,7 +151,7 @@ class Upkeep:
             if not self.core.is_alone:
                 await self.service.bring(partial(marked_and_missing, self.core, self._held), MISSING_S)
 
-    def _written(self) -> list[int]:
+    def _file_times(self) -> list[int]:
         """When the files were last written that people and commands change while the node runs."""
         times: list[int] = []
         home = self.house.home
@@ -176,7 +176,7 @@ class Upkeep:
                     partial(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
                 )
                 forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
-            changed, written = self.service.governance_changed(), self._written()
+            changed, written = self.service.governance_changed(), self._file_times()
             await self.service.unharmed("this node", self.refresh)
             if withdrawn := await self.service.call(partial(withdraw_overtaken, self.core)):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
@@ -184,5 +184,5 @@ class Upkeep:
                 while True:
                     with trio.move_on_after(LOOK_EVERY_S):
                         await changed.wait()
-                    if changed.is_set() or self._written() != written:
+                    if changed.is_set() or self._file_times() != written:
                         break

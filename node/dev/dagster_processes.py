@@ -52,7 +52,7 @@ class ProjectFailedError(ConfigError):
     of_lines = True
 
 
-def _words(**request: object) -> tuple[str, ...]:
+def _command(**request: object) -> tuple[str, ...]:
     return (sys.executable, "-P", "-m", _PROGRAM, msgspec.json.encode(request).decode())
 
 
@@ -63,10 +63,10 @@ def answer_of(program: Child, within_s: float = LOAD_S) -> Any:
         ProjectFailedError: the project does not load, or does not have the part that was asked for.
         ProcessEndedError: the program gives no answer.
     """
-    said: Any = msgspec.json.decode(program.line(within_s))
-    if "problem" in said:
-        raise ProjectFailedError("\n  ".join([said["problem"], *said.get("traceback", [])]))
-    return said
+    answer: Any = msgspec.json.decode(program.line(within_s))
+    if "problem" in answer:
+        raise ProjectFailedError("\n  ".join([answer["problem"], *answer.get("traceback", [])]))
+    return answer
 
 
 # For `comity init`
@@ -90,7 +90,7 @@ def read_tables(projects: list[Project]) -> dict[str, Location]:
 
     Each is loaded in a process of its own, because two can have a module of the same name.
     """
-    found: dict[str, Location] = {}
+    locations: dict[str, Location] = {}
     at_once = os.cpu_count() or 1
     with tempfile.TemporaryDirectory(prefix="comity-init-") as logs:
         programs: list[Child] = []
@@ -99,17 +99,17 @@ def read_tables(projects: list[Project]) -> dict[str, Location]:
                 for next_project in projects[len(programs) : number + at_once]:
                     log = Path(logs, str(len(programs)))
                     programs.append(
-                        start_process("Dagster", _words(project=next_project), log, os.environ, speaks=True)
+                        start_process("Dagster", _command(project=next_project), log, os.environ, speaks=True)
                     )
                 name = project.file or project.module
-                name = f"{name} in {project.directory}" if name in found else name
+                name = f"{name} in {project.directory}" if name in locations else name
                 try:
-                    found[name] = msgspec.convert(answer_of(programs[number]), Location)
+                    locations[name] = msgspec.convert(answer_of(programs[number]), Location)
                 except (ProjectFailedError, ProcessEndedError) as exc:
-                    found[name] = Location(problem=str(exc))
+                    locations[name] = Location(problem=str(exc))
         finally:
             end_processes(programs)
-    return found
+    return locations
 
 
 # For `comity dev`
@@ -129,14 +129,14 @@ class ProjectWork:
     unbound: Literal["refuse", "allow"]
 
 
-def load(household: DevProcesses, work: ProjectWork) -> Child:
+def load(processes: DevProcesses, work: ProjectWork) -> Child:
     """Write the governed code location, and begin to load it. The program runs the project when it gets a line.
 
     Raises:
         ConfigError: the generated code location cannot be written.
         ProcessEndedError: Python cannot be started.
     """
-    folder = household.folder
+    folder = processes.folder
     # The coalition of a folder that an earlier release has kept has no such domain.
     has_outside = not folder.coalition.exists() or OUTSIDE in folder.coalition.read_text(encoding="utf-8")
     project = msgspec.structs.asdict(work.project) | {"directory": str(Path.cwd())}
@@ -149,23 +149,23 @@ def load(household: DevProcesses, work: ProjectWork) -> Child:
     }
     write_file(folder.location, _LOCATION.format(project | trial).encode())
     write_file(folder.dagster_home / "dagster.yaml", b"telemetry:\n  enabled: false\n")
-    words = _words(project=project, trial=trial, run=work.run)
-    return household.start("Dagster", words, folder.logs / "dagster.log", _environment(folder), speaks=True)
+    words = _command(project=project, trial=trial, run=work.run)
+    return processes.start("Dagster", words, folder.logs / "dagster.log", _environment(folder), speaks=True)
 
 
-def serve(household: DevProcesses, port: int) -> str:
+def serve(processes: DevProcesses, port: int) -> str:
     """Start Dagster's webserver and daemon. Returns the address of the webserver as soon as it answers.
 
     Raises:
         ProcessEndedError: the webserver does not answer.
     """
-    folder = household.folder
+    folder = processes.folder
     location, log = folder.location, folder.logs / "webserver.log"
     words = guarded(
         sys.executable, "-m", "dagster", "dev", "-f", str(location), "-h", "127.0.0.1", "-p", str(port)
     )
     # Dagster reads `.env` in its directory. That of the project may name another instance, with real runs.
-    child = household.start("Dagster's webserver", words, log, _environment(folder), cwd=location.parent)
+    child = processes.start("Dagster's webserver", words, log, _environment(folder), cwd=location.parent)
     deadline = time.monotonic() + LOAD_S
     while not _answers(port):
         if child.process.poll() is not None:

@@ -183,7 +183,7 @@ def dev_folder(keep: Path | None) -> DevFolder:
 
 
 def _require_short(folder: DevFolder, remedy: str) -> None:
-    longest = max((len(os.fsencode(each.home.socket)) for each in folder.members), default=0)
+    longest = max((len(os.fsencode(member.home.socket)) for member in folder.members), default=0)
     if longest > SOCKET_BYTES_MAX:
         raise ConfigError(
             f"{folder.path}: the path is too long: a node's socket in it would have {longest} bytes, and"

@@ -66,16 +66,16 @@ def found(folder: DevFolder) -> CoalitionFile:
     )
     homes = [
         (
-            each.home,
+            member.home,
             NewHome(
-                member=each.member,
+                member=member.member,
                 node="n1",
                 listen=f"/ip4/{LOOPBACK}/tcp/{port}",
-                namespaces=(OUTSIDE,) if each == folder.first else (),
+                namespaces=(OUTSIDE,) if member == folder.first else (),
                 purpose=PURPOSE,
             ),
         )
-        for each, port in zip(folder.members, free_ports(len(folder.members)), strict=True)
+        for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True)
     ]
     file, _ = found_coalition(wanted, homes)
     write_coalition(folder.coalition, file)

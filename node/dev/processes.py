@@ -164,7 +164,7 @@ class DevProcesses:
         for member in self.folder.members:
             client = NodeClient.of_home(member.home.path, "reader")
             deadline = time.monotonic() + MEET_S
-            while not _votes(client):
+            while not _is_voting(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
                         raise ProcessEndedError(f"{child.name} has ended{child.tail()}")
@@ -239,18 +239,20 @@ def require_ready(node: Child) -> dict[str, Any]:
         ProcessEndedError: the node does not start, or not in time.
     """
     try:
-        said: dict[str, Any] = json.loads(node.line(READY_S))
+        report: dict[str, Any] = json.loads(node.line(READY_S))
     except ValueError as exc:
         raise ProcessEndedError(f"{node.name} printed something other than its ready line") from exc
-    if not said.get("ready"):
-        message = said.get("error", {}).get("message", "")
+    if not report.get("ready"):
+        message = report.get("error", {}).get("message", "")
         raise ProcessEndedError(f"{node.name} does not start: {message}")
-    return said
+    return report
 
 
-def _votes(client: NodeClient) -> bool:
+def _is_voting(client: NodeClient) -> bool:
     try:
-        said = client.status()
+        status = client.status()
     except NodeUnreachableError:
         return False
-    return bool(said["votes"] and said["governance_complete"] and said["reachable"] == len(said["members"]))
+    return bool(
+        status["votes"] and status["governance_complete"] and status["reachable"] == len(status["members"])
+    )

@@ -57,15 +57,15 @@ def find_project(path: str) -> Project:
     Raises:
         ConfigError: there is none.
     """
-    found = Path(path).expanduser().absolute()
-    if found.is_file():
-        if found.suffix != ".py":
+    target = Path(path).expanduser().absolute()
+    if target.is_file():
+        if target.suffix != ".py":
             raise ConfigError(
                 f"{path}: this is not a Python file; name the file with the definitions, or its folder"
             )
-        return Project(str(found), "")
-    if found.is_dir():
-        return _in_folder(found)
+        return Project(str(target), "")
+    if target.is_dir():
+        return _in_folder(target)
     if not path.endswith(".py") and _MODULE.match(path):
         return Project("", path, (str(Path.cwd()),))
     raise ConfigError(f"{path}: there is no such file or folder, and it is not the name of a module")
@@ -132,7 +132,7 @@ def _setting(folder: Path, name: str, kind: type) -> Any:
     return None
 
 
-class _Named(msgspec.Struct, frozen=True):
+class _Location(msgspec.Struct, frozen=True):
     """A code location in a `workspace.yaml`, with its options."""
 
     relative_path: str = ""
@@ -142,7 +142,7 @@ class _Named(msgspec.Struct, frozen=True):
 
 
 class _Workspace(msgspec.Struct, frozen=True):
-    load_from: list[dict[str, str | _Named]]
+    load_from: list[dict[str, str | _Location]]
 
 
 def _in_workspace(path: Path) -> Iterator[Project]:
@@ -153,7 +153,7 @@ def _in_workspace(path: Path) -> Iterator[Project]:
     except (OSError, msgspec.MsgspecError) as exc:
         raise ConfigError(f"{path} does not list code locations as Dagster reads them: {exc}") from exc
     for kind, location in (pair for entry in entries for pair in entry.items()):
-        named = _Named(location, location, location) if isinstance(location, str) else location
+        named = _Location(location, location, location) if isinstance(location, str) else location
         directory = str(path.parent / named.working_directory)
         file = str(path.parent / named.relative_path) if kind == "python_file" else ""
         yield Project(file, "" if file else named.module_name or named.package_name, (directory,), directory)

@@ -20,18 +20,16 @@ def envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature])
     return {
         "payloadType": payload_type,
         "payload": b64encode(payload).decode(),
-        "signatures": [
-            {"keyid": each.key.hex(), "sig": b64encode(each.value).decode()} for each in signatures
-        ],
+        "signatures": [{"keyid": sig.key.hex(), "sig": b64encode(sig.value).decode()} for sig in signatures],
     }
 
 
 def envelopes(bundle: Bundle) -> list[Json]:
     """The epochs and records of a bundle. The payload is the header, which has the digest of the extra field `body`."""
     return [
-        envelope(PAYLOAD_TYPE, each.header_bytes, each.signatures)
-        | {"body": b64encode(each.body_bytes or b"").decode()}
-        for each in (*bundle.epochs, *bundle.records)
+        envelope(PAYLOAD_TYPE, record.header_bytes, record.signatures)
+        | {"body": b64encode(record.body_bytes or b"").decode()}
+        for record in (*bundle.epochs, *bundle.records)
     ]
 
 
@@ -48,7 +46,7 @@ def described_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
 
 def public_keys(bundle: Bundle) -> list[dict[str, str]]:
     """The keys that the epochs, node certificates and credentials of a bundle name."""
-    found: list[tuple[PublicKey, str, str]] = []
+    keys: list[tuple[PublicKey, str, str]] = []
     for record in (*bundle.epochs, *bundle.records):
         if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):
             body = decode_body(record)
@@ -57,8 +55,8 @@ def public_keys(bundle: Bundle) -> list[dict[str, str]]:
                 if isinstance(body, Epoch)
                 else [(record.header.member, body)]
             )
-            found += [(key, member, kind) for member, part in naming for key in _keys_in(part)]
-    return [described_key(*each) for each in dict.fromkeys(found)]
+            keys += [(key, member, kind) for member, part in naming for key in _keys_in(part)]
+    return [described_key(*entry) for entry in dict.fromkeys(keys)]
 
 
 def _keys_in(value: object) -> Iterator[PublicKey]:

@@ -51,7 +51,7 @@ class Records:
 
     @classmethod
     def of(cls, bundle: Bundle) -> Records:
-        return cls({each.id: each for each in (*bundle.epochs, *bundle.records)}.get)
+        return cls({record.id: record for record in (*bundle.epochs, *bundle.records)}.get)
 
     def _find(self, record: bytes) -> DecodedRecord[Form] | None:
         return decoded(self._load(record), Form)
@@ -155,8 +155,8 @@ class Version:
         return (run.orchestrator, run.step) == ADOPTION
 
 
-def name_of(made: Actuation) -> str:
-    return f"{made.asset}@{made.partition}" if made.partition else made.asset
+def name_of(version: Actuation) -> str:
+    return f"{version.asset}@{version.partition}" if version.partition else version.asset
 
 
 def versions_in(bundle: Bundle, records: Records) -> list[Version]:
@@ -170,14 +170,14 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
         raise ConfigError(
             f"this format describes versions, and this record is {with_article(kind)}: name an asset"
         )
-    found: list[Version] = []
+    versions: list[Version] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
     for version_id in waiting:
-        made = records.body(version_id, Actuation)
-        permitted = read_version(made, records.find)
+        actuation = records.body(version_id, Actuation)
+        permitted = read_version(actuation, records.find)
         if permitted is None:
             raise DecodeError(f"no permit that is held here allows the version {version_id.hex()[:16]}")
-        found.append(Version(version_id, records.header(version_id), made, permitted))
-        waiting.extend(i for i in made.inputs if i not in seen)
-        seen.update(made.inputs)
-    return found
+        versions.append(Version(version_id, records.header(version_id), actuation, permitted))
+        waiting.extend(i for i in actuation.inputs if i not in seen)
+        seen.update(actuation.inputs)
+    return versions

@@ -69,43 +69,43 @@ def _why_left_out(version: Version, member: str) -> str:
     return ""
 
 
-def _described(record: bytes, made: Actuation) -> Json:
+def _descriptor(record: bytes, version: Actuation) -> Json:
     """The resource descriptor of a version."""
-    named = {"name": name_of(made), "uri": f"{URN}record:{record.hex()}"}
-    digest = file_digest(made.content)
+    named = {"name": name_of(version), "uri": f"{URN}record:{record.hex()}"}
+    digest = file_digest(version.content)
     return {**named, "digest": {"sha256": digest}} if digest else named
 
 
 def _statement(records: Records, version: Version) -> Json:
-    made, intent = version.made, version.permitted.intent
+    body, intent = version.made, version.permitted.intent
     node = records.body(version.header.authority or b"", NodeCertificate).node
     return {
         "_type": "https://in-toto.io/Statement/v1",
-        "subject": [_described(version.id, made)],
+        "subject": [_descriptor(version.id, body)],
         "predicateType": "https://slsa.dev/provenance/v1",
         "predicate": {
             "buildDefinition": {
                 "buildType": f"{URN}step:v1",
                 "externalParameters": {
-                    "asset": made.asset,
-                    "partition": made.partition,
+                    "asset": body.asset,
+                    "partition": body.partition,
                     "purpose": intent.purpose,
                     "code": plain(intent.code),
                 },
-                "internalParameters": {"governance": governance(records, made.permit, version.permitted, {})},
+                "internalParameters": {"governance": governance(records, body.permit, version.permitted, {})},
                 "resolvedDependencies": [
-                    *(_described(each, records.body(each, Actuation)) for each in made.inputs),
+                    *(_descriptor(source, records.body(source, Actuation)) for source in body.inputs),
                     *(
-                        {"uri": f"{URN}crossing:{each.origin.hex()}"}
-                        for each in version.permitted.group.crossings
+                        {"uri": f"{URN}crossing:{crossing.origin.hex()}"}
+                        for crossing in version.permitted.group.crossings
                     ),
                 ],
             },
             "runDetails": {
                 "builder": {"id": node},
                 "metadata": {
-                    "invocationId": made.start.hex(),
-                    "startedOn": date_of(records.header(made.start).at),
+                    "invocationId": body.start.hex(),
+                    "startedOn": date_of(records.header(body.start).at),
                     "finishedOn": date_of(version.header.at),
                 },
             },

@@ -89,9 +89,9 @@ class RunEvents:
             for run in self._runs(record).values():
                 yield self._event("START", header.at, run)
         elif header.kind == "actuation":
-            yield self._ended(record)
+            yield self._end_event(record)
         elif header.kind in ("permit", "refusal"):
-            yield from self._refused(record)
+            yield from self._refusal_events(record)
 
     def of_failure(self, start: bytes, at: int, codes: Sequence[str]) -> Iterator[Json]:
         """The events for the partitions of a start that have no result."""
@@ -109,11 +109,11 @@ class RunEvents:
     def _made_under(self, permit: bytes) -> Iterator[tuple[bytes, str]]:
         """The start and the partition of each result under a permit."""
         after, member = b"", self._records.header(permit).member
-        while found := self.store.about(permit, "actuation", member=member, execution=True, after=after):
+        while page := self.store.about(permit, "actuation", member=member, execution=True, after=after):
             yield from (
-                (made.start, made.partition) for made in (self._records.body(r.id, Actuation) for r in found)
+                (body.start, body.partition) for body in (self._records.body(r.id, Actuation) for r in page)
             )
-            after = found[-1].id
+            after = page[-1].id
 
     def _runs(self, start: bytes) -> dict[str, _Run]:
         """The runs that a start begins, by partition."""
@@ -121,7 +121,7 @@ class RunEvents:
         intent = self._records.body(begun.intent, Intent)
         items = (item for group in intent.classes if group.asset == begun.asset for item in group.items)
         return {
-            each.partition: self._run(start, each.partition) for each in items if begun.covers(each.partition)
+            part.partition: self._run(start, part.partition) for part in items if begun.covers(part.partition)
         }
 
     def _run(self, start: bytes, partition: str) -> _Run:
@@ -133,7 +133,7 @@ class RunEvents:
         about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
         return _Run(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
 
-    def _refused(self, decision: bytes) -> Iterator[Json]:
+    def _refusal_events(self, decision: bytes) -> Iterator[Json]:
         """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
         decided = self._records.decision(decision)
         intent = self._records.body(decided.intent, Intent)
@@ -145,26 +145,26 @@ class RunEvents:
                 yield self._event("START", at, run)
                 yield self._event("ABORT", at, run)
 
-    def _ended(self, actuation: bytes) -> Json:
+    def _end_event(self, actuation: bytes) -> Json:
         header = self._records.header(actuation)
-        made = self._records.body(actuation, Actuation)
-        run = self._run(made.start, made.partition)
+        version = self._records.body(actuation, Actuation)
+        run = self._run(version.start, version.partition)
         if header.outcome == "promoted":
-            event = self._event("COMPLETE", header.at, run, made=made)
-            return event | {"outputs": [self._output(header.realm, actuation, made)]}
+            event = self._event("COMPLETE", header.at, run, body=version)
+            return event | {"outputs": [self._output(header.realm, actuation, version)]}
         verdicts = self.store.about(actuation, "verification", member=header.member)
-        checks = [each for v in verdicts for each in self._records.body(v.id, Verification).checks]
-        if verdicts and all(each.header.outcome == "passed" for each in verdicts):
+        checks = [check for v in verdicts for check in self._records.body(v.id, Verification).checks]
+        if verdicts and all(verdict.header.outcome == "passed" for verdict in verdicts):
             # A dry run, or an agent's extract: the work was right, and left no version.
             return self._event("COMPLETE", header.at, run) | {"outputs": []}
-        why = "; ".join(told(each, self.sentences)["message"] for each in checks)
+        why = "; ".join(told(check, self.sentences)["message"] for check in checks)
         return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
 
     def _event(
-        self, kind: str, at: int, run: _Run, *, made: Actuation | None = None, error: str = ""
+        self, kind: str, at: int, run: _Run, *, body: Actuation | None = None, error: str = ""
     ) -> Json:
-        said = governance(self._records, run.decision, run.output, self.sentences, made)
-        facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **said, **run.about}}
+        facts = governance(self._records, run.decision, run.output, self.sentences, body)
+        facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **facts, **run.about}}
         # DataHub takes the orchestrator from this facet, and fails without one.
         facets["processing_engine"] = _facet(
             "1-1-1", "ProcessingEngineRunFacet", name="comity", version=__version__
@@ -181,10 +181,10 @@ class RunEvents:
             "run": {"runId": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{URN}run:{run.key}")), "facets": facets},
             "job": {
                 "namespace": _namespace(self.job_namespace),
-                "name": _by_name(said["realm"], said["asset"]).name,
+                "name": _by_name(facts["realm"], facts["asset"]).name,
             },
-            "inputs": self._inputs(bytes.fromhex(said["intent"]), run, made.inputs if made else ()),
-            "outputs": self._known_outputs(run, said["realm"]),
+            "inputs": self._inputs(bytes.fromhex(facts["intent"]), run, body.inputs if body else ()),
+            "outputs": self._known_outputs(run, facts["realm"]),
         }
 
     def _known_outputs(self, run: _Run, realm: str) -> list[Json]:
@@ -204,23 +204,23 @@ class RunEvents:
         group = run.group
         item = group.index_of(run.about.get("partition", ""))
         read = dict.fromkeys((*group.inputs, *(group.items[item].inputs if item is not None else ()), *more))
-        versions = ((self._records.header(each).realm, self._records.body(each, Actuation)) for each in read)
-        slots = [(realm, made.asset, made.partition) for realm, made in versions]
+        versions = ((self._records.header(id_).realm, self._records.body(id_, Actuation)) for id_ in read)
+        slots = [(realm, body.asset, body.partition) for realm, body in versions]
         if group.crossings and (row := self.store.intent(intent)) is not None:
             crossed = decode_state(row.state).crossed
-            behind = (slot for each in group.crossings for slot in crossed.get(each.origin.hex(), ()))
+            behind = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin.hex(), ()))
             slots += [(self.realm_of(slot), slot[1], slot[2]) for slot in behind]
         names = dict.fromkeys(self.place(*slot) or _by_name(*slot[:2]) for slot in slots)
-        return [_dataset(each) for each in names]
+        return [_dataset(name) for name in names]
 
-    def _output(self, realm: str, actuation: bytes, made: Actuation) -> Json:
-        content, asset = made.content, _by_name(realm, made.asset)
+    def _output(self, realm: str, actuation: bytes, version: Actuation) -> Json:
+        content, asset = version.content, _by_name(realm, version.asset)
         facets = {"version": _facet("1-0-1", "DatasetVersionDatasetFacet", datasetVersion=actuation.hex())}
         if content.columns:
             # Records name no types, and DataHub fails on a field without one.
             fields = [{"name": name, "type": "unknown"} for name in content.columns]
             facets["schema"] = _facet("1-2-0", "SchemaDatasetFacet", fields=fields)
-        place = self.place(realm, made.asset, made.partition)
+        place = self.place(realm, version.asset, version.partition)
         if place is not None:
             # Partners know the data by the asset's name.
             same = [_dataset(asset) | {"type": "TABLE"}]

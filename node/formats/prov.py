@@ -39,48 +39,48 @@ def document(bundle: Bundle) -> Json:
         ConfigError: the target is not a version.
     """
     records = Records.of(bundle)
-    said = (each for version in versions_in(bundle, records) for each in _statements(records, version))
+    graph = (entry for version in versions_in(bundle, records) for entry in _statements(records, version))
     # Versions share agents and permits.
-    once = {msgspec.json.encode(each): each for each in said}
-    return {"@context": [_PREFIXES, _CONTEXT], "@graph": list(once.values())}
+    distinct = {msgspec.json.encode(entry): entry for entry in graph}
+    return {"@context": [_PREFIXES, _CONTEXT], "@graph": list(distinct.values())}
 
 
 def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -> Json:
     """An entity, an activity or an agent, with attributes in Comity's namespace. Empty attributes are left out."""
-    said: Json = {"@type": kind, "@id": name, "label": [{"@value": label}]}
+    element: Json = {"@type": kind, "@id": name, "label": [{"@value": label}]}
     for term, value in terms.items():
         if isinstance(value, int):
-            said[f"comity:{term}"] = [{"@value": str(value), "@type": "xsd:long"}]
+            element[f"comity:{term}"] = [{"@value": str(value), "@type": "xsd:long"}]
         elif value:
-            said[f"comity:{term}"] = [
-                {"@value": each} for each in ([value] if isinstance(value, str) else value)
+            element[f"comity:{term}"] = [
+                {"@value": text} for text in ([value] if isinstance(value, str) else value)
             ]
-    return said
+    return element
 
 
 def _statements(records: Records, version: Version) -> Iterator[Json]:
-    made, header, asker = version.made, version.header, version.permitted.intent.requester
-    decided = governance(records, made.permit, version.permitted, {}, made)
-    entity, permit = f"record:{version.id.hex()}", f"record:{made.permit.hex()}"
+    body, header, asker = version.made, version.header, version.permitted.intent.requester
+    decided = governance(records, body.permit, version.permitted, {}, body)
+    entity, permit = f"record:{version.id.hex()}", f"record:{body.permit.hex()}"
     work, member = f"work:{version.id.hex()}", f"member:{header.member}"
     requester = f"requester:{quote(asker.removeprefix('spiffe://'))}"
     yield _element(
         "Entity",
         entity,
-        name_of(made),
-        generation=made.generation,
+        name_of(body),
+        generation=body.generation,
         state=header.outcome or "",
-        sha256=file_digest(made.content),
+        sha256=file_digest(body.content),
         **{term: decided[term] for term in ("realm", "owners", "dataClasses")},
     )
     yield _element(
         "Activity",
         work,
-        f"{'adopt' if version.is_adopted else 'make'} {name_of(made)}",
+        f"{'adopt' if version.is_adopted else 'make'} {name_of(body)}",
         causes=[cause["message"] for cause in decided["causes"]],
         votes=[f"{voter} {mode}" for voter, mode in decided["votes"].items()],
         **{term: decided.get(term, "") for term in _OF_WORK},
-    ) | {"startTime": date_of(records.header(made.start).at), "endTime": date_of(header.at)}
+    ) | {"startTime": date_of(records.header(body.start).at), "endTime": date_of(header.at)}
     yield _element("Entity", permit, "permit", epoch=decided["epoch"]) | {"type": ["prov:Plan"]}
     yield _element("Agent", member, header.member) | {"type": ["prov:Organization"]}
     yield _element("Agent", requester, asker)
@@ -91,7 +91,7 @@ def _statements(records: Records, version: Version) -> Iterator[Json]:
         yield {"@type": "Usage", "activity": work, "entity": entity}
     else:
         yield {"@type": "Generation", "entity": entity, "activity": work, "time": date_of(header.at)}
-    sources = [f"record:{each.hex()}" for each in made.inputs]
+    sources = [f"record:{version_id.hex()}" for version_id in body.inputs]
     for crossing in version.permitted.group.crossings:
         sources.append(f"crossing:{crossing.origin.hex()}")
         yield _element("Entity", sources[-1], "data of another coalition", owners=list(crossing.state.owners))

@@ -29,11 +29,11 @@ def memory_folder(*, make: bool = True) -> Path:
         return folder
     try:
         folder.mkdir(_PRIVATE, exist_ok=True)
-        found = folder.lstat()
+        status = folder.lstat()
     except OSError as exc:
         raise ConfigError(
             f"sealed data need a folder in memory, and {folder} fails ({exc.strerror}): {remedy}"
         ) from exc
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise ConfigError(f"{folder} is not a folder of this user alone: delete it, or {remedy}")
     return folder

@@ -184,20 +184,22 @@ class Webserver:
             ConfigError: the job is in no place, or in several.
             OrchestratorError: the webserver gives no answer.
         """
-        said = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
-        listed = self._read(said, _Repositories, "lists no code locations")
-        found: list[Place] = []
+        answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
+        listed = self._read(answer, _Repositories, "lists no code locations")
+        places: list[Place] = []
         for node in listed.nodes:
             place = Place(node.location.name, node.name, job)
             fits = location in ("", place.location) and repository in ("", place.repository)
-            if fits and any(each.name == job for each in node.jobs):
-                found.append(place)
-        if not found:
-            raise ConfigError(f"no code location of {self.url} has a job {job!r}" + _of(location, repository))
-        if len(found) > 1:
-            where = ", ".join(f"{place.location}/{place.repository}" for place in found[:8])
+            if fits and any(candidate.name == job for candidate in node.jobs):
+                places.append(place)
+        if not places:
+            raise ConfigError(
+                f"no code location of {self.url} has a job {job!r}" + _in_place(location, repository)
+            )
+        if len(places) > 1:
+            where = ", ".join(f"{place.location}/{place.repository}" for place in places[:8])
             raise ConfigError(f"job {job!r} is in {where}: name one with --location and --repository")
-        return found[0]
+        return places[0]
 
     def require_partition(self, place: Place, partition: str, assets: Sequence[str] = ()) -> None:
         """Check that some assets of a job have this partition, or have no partitions if none is named.
@@ -210,23 +212,23 @@ class Webserver:
             ConfigError: the assets have no partitions or not this one, or you have to name one.
             OrchestratorError: the webserver gives no answer.
         """
-        job = _job(place)
-        said = self.ask(_ASSETS, {"job": job, "keys": _paths(assets)}).get("assetNodes")
-        listed = self._read(said, list[_Asset], f"lists no assets of {place.job}")
-        whole = ["/".join(each.assetKey.path) for each in listed if not each.isPartitioned]
+        job = _job_selector(place)
+        answer = self.ask(_ASSETS, {"job": job, "keys": _paths(assets)}).get("assetNodes")
+        listed = self._read(answer, list[_Asset], f"lists no assets of {place.job}")
+        whole = ["/".join(asset.assetKey.path) for asset in listed if not asset.isPartitioned]
         if partition and whole and (assets or len(whole) == len(listed)):
             raise ConfigError(
                 f"without partitions: {', '.join(whole[:8])}; launch what has none without --partition"
             )
         # All that one run makes by partition is partitioned alike, as Dagster has it: one asset speaks for all.
-        path = next((each.assetKey.path for each in listed if each.isPartitioned), None)
+        path = next((asset.assetKey.path for asset in listed if asset.isPartitioned), None)
         if path is None:
             return
-        found = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
+        keys = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
         known = [
             key
-            for each in self._read(found, list[_Keys], f"lists no partitions of {'/'.join(path)}")
-            for key in each.partitionKeys
+            for asset in self._read(keys, list[_Keys], f"lists no partitions of {'/'.join(path)}")
+            for key in asset.partitionKeys
         ]
         if partition in known:
             return
@@ -258,17 +260,17 @@ class Webserver:
             "runConfigData": dict(wanted.config),
             "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
         }
-        said = self.ask(_LAUNCH, {"params": params}).get("launchRun")
-        return self._read(said, _Launched, f"does not launch {wanted.place.job}").run.runId
+        answer = self.ask(_LAUNCH, {"params": params}).get("launchRun")
+        return self._read(answer, _Launched, f"does not launch {wanted.place.job}").run.runId
 
     def _dimensions(self, wanted: Launch) -> dict[str, str]:
         """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
         keys = wanted.partition.split("|")
         if len(keys) == 1:
             return {}
-        job = _job(wanted.place)
-        said = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
-        for asset in self._read(said, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
+        job = _job_selector(wanted.place)
+        answer = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
+        for asset in self._read(answer, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
             # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
             names = [dimension.name for dimension in asset.partitionKeysByDimension]
             if len(names) > 1 and len(names) == len(keys):
@@ -281,9 +283,9 @@ class Webserver:
         Raises:
             OrchestratorError: the webserver gives no answer, or does not know the run.
         """
-        said = self.ask(_RUN, {"run": run}).get("runOrError")
-        found = self._read(said, _Run, f"does not know run {run}")
-        return RunState(run, found.status, {tag.key: tag.value for tag in found.tags})
+        answer = self.ask(_RUN, {"run": run}).get("runOrError")
+        state = self._read(answer, _Run, f"does not know run {run}")
+        return RunState(run, state.status, {tag.key: tag.value for tag in state.tags})
 
     def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
         """Send a GraphQL query and return its data.
@@ -292,16 +294,16 @@ class Webserver:
             OrchestratorError: there is no answer, or it is invalid.
         """
         data = self._post(json.dumps({"query": query, "variables": variables}).encode())
-        said = _json(data)
-        if "data" not in said and "errors" not in said:
+        answer = _json_object(data)
+        if "data" not in answer and "errors" not in answer:
             words = _words_of(data)
             raise OrchestratorError(
                 f"{self.url} does not answer as Dagster's GraphQL does" + (f": {words}" if words else "")
             )
-        found = said.get("data")
-        if not isinstance(found, dict):
-            raise OrchestratorError(f"{self.url}: {_message(said)}")
-        return cast("dict[str, Any]", found)
+        fields = answer.get("data")
+        if not isinstance(fields, dict):
+            raise OrchestratorError(f"{self.url}: {_message(answer)}")
+        return cast("dict[str, Any]", fields)
 
     def _read(self, answer: object, form: type[_T], otherwise: str) -> _T:
         """An answer as a value of the expected type."""
@@ -324,13 +326,13 @@ class Webserver:
         finally:
             route.connection.close()
         if response.status != HTTPStatus.OK:
-            raise OrchestratorError(f"{self.url}{route} {_refusal(response, data)}")
+            raise OrchestratorError(f"{self.url}{route} {_status_problem(response, data)}")
         if len(data) > ANSWER_BYTES_MAX:
             raise OrchestratorError(f"{self.url} answers with more than {ANSWER_BYTES_MAX} bytes")
         return data
 
 
-def _job(place: Place) -> dict[str, str]:
+def _job_selector(place: Place) -> dict[str, str]:
     return {
         "repositoryLocationName": place.location,
         "repositoryName": place.repository,
@@ -343,21 +345,21 @@ def _paths(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
     return [{"path": name.split("/")} for name in assets] or None
 
 
-def _of(location: str, repository: str) -> str:
-    where = "/".join(each for each in (location, repository) if each)
+def _in_place(location: str, repository: str) -> str:
+    where = "/".join(name for name in (location, repository) if name)
     return f" in {where}" if where else ""
 
 
-def _json(data: bytes) -> dict[str, Any]:
+def _json_object(data: bytes) -> dict[str, Any]:
     """An answer as a JSON object; empty if it is none."""
     try:
-        said: Any = json.loads(data)
+        answer: Any = json.loads(data)
     except (ValueError, RecursionError):
         return {}
-    return cast("dict[str, Any]", said) if isinstance(said, dict) else {}
+    return cast("dict[str, Any]", answer) if isinstance(answer, dict) else {}
 
 
-def _refusal(response: http.client.HTTPResponse, data: bytes) -> str:
+def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
     """The status of an answer that is no success, and its words."""
     status = f"answers with status {response.status}"
     place = response.getheader("Location", "")
@@ -365,12 +367,12 @@ def _refusal(response: http.client.HTTPResponse, data: bytes) -> str:
         # The query of a login's address may hold a secret.
         words = f"it redirects to {place.partition('?')[0][:WORDS_MAX]}"
     else:
-        said = _json(data)
-        words = _message(said) if said else _words_of(data) or response.reason[:WORDS_MAX]
+        answer = _json_object(data)
+        words = _message(answer) if answer else _words_of(data) or response.reason[:WORDS_MAX]
     return f"{status}: {words}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN else "")
 
 
-class _Words(HTMLParser):
+class _VisibleText(HTMLParser):
     """Collects the text of a page that people see."""
 
     def __init__(self) -> None:
@@ -392,7 +394,7 @@ class _Words(HTMLParser):
 
 def _words_of(page: bytes) -> str:
     """The beginning of the text of a page."""
-    words = _Words()
+    words = _VisibleText()
     words.feed(page[:PAGE_BYTES_MAX].decode(errors="replace"))
     words.close()
     text = " ".join(words.found)
@@ -406,7 +408,7 @@ def _message(answer: object) -> str:
     fields = cast("dict[str, object]", answer)
     listed = fields.get("errors")
     if isinstance(listed, list) and listed:
-        return "; ".join(_message(each) for each in cast("list[object]", listed)[:4])
+        return "; ".join(_message(error) for error in cast("list[object]", listed)[:4])
     text = fields.get("message") or fields.get("__typename")
     return text.strip()[:500].partition("\n")[0] if isinstance(text, str) else "no reason given"
 

@@ -66,13 +66,13 @@ def bring_into_force(node: LocalNode) -> None:
     if not home.config.exists() or digest != node.digest_in_force():
         member, wanted = _coalition_of(node)
         if home.config.exists():
-            _succeed(home, member, wanted)
+            _begin_next_epoch(home, member, wanted)
         else:
-            _found(home, member, wanted, observe=not node.ruled)
+            _found_home(home, member, wanted, observe=not node.ruled)
     node.keep_digest(digest)
 
 
-def _found(home: Home, member: str, wanted: NewCoalition, *, observe: bool) -> None:
+def _found_home(home: Home, member: str, wanted: NewCoalition, *, observe: bool) -> None:
     # A home is whole, or it is missing.
     draft = Home(home.path.with_name(f"{home.path.name}.new"))
     home.require_short()
@@ -80,12 +80,12 @@ def _found(home: Home, member: str, wanted: NewCoalition, *, observe: bool) -> N
     policy = wanted.policies[0].policy
     purpose = policy.purposes[0].name if policy.purposes else PURPOSE
     listen = "/ip4/127.0.0.1/tcp/0"
-    made = NewHome(member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe)
-    found_coalition(wanted, [(draft, made)])
+    settings = NewHome(member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe)
+    found_coalition(wanted, [(draft, settings)])
     draft.path.rename(home.path)
 
 
-def _succeed(home: Home, member: str, wanted: NewCoalition) -> None:
+def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
     hand = Hand(home, passphrase_from(None))
     if hand.config().member != member:
         raise ConfigError(
@@ -106,18 +106,18 @@ def _succeed(home: Home, member: str, wanted: NewCoalition) -> None:
 
 def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
     """The name of the organization, and its coalition of one by the project's rules."""
-    place = node.rules if node.ruled else _written(node.state / "everything")
+    place = node.rules if node.ruled else _write_default_rules(node.state / "everything")
     taxonomy = place / TAXONOMY_FILE
     if not taxonomy.is_file():
-        taxonomy = _written(node.state / "everything") / TAXONOMY_FILE
+        taxonomy = _write_default_rules(node.state / "everything") / TAXONOMY_FILE
     classes = read_taxonomy(taxonomy)
     sources = read_policies([place / POLICY_FILE])
-    named = [each.pattern.partition("/")[0] for source in sources for each in source.policy.assets]
-    member = next((each for each in named if "*" not in each), MEMBER)
+    domains = [rule.pattern.partition("/")[0] for source in sources for rule in source.policy.assets]
+    member = next((domain for domain in domains if "*" not in domain), MEMBER)
     return member, NewCoalition(
         name=NAME,
         taxonomy=classes,
-        policies=[NamedPolicy(each.name, _of_one(_without_reviews(each.policy), member)) for each in sources],
+        policies=[NamedPolicy(file.name, _of_one(_without_reviews(file.policy), member)) for file in sources],
         classes=(classes.classes[0].name,),
         realms=(REALM,),
         days=DAYS,
@@ -146,15 +146,15 @@ def _of_one(policy: Policy, member: str) -> Policy:
         recognises=(),
         critical=(),
         assets=tuple(
-            msgspec.structs.replace(each, pattern=f"{member}/{each.pattern.removeprefix('*/')}")
-            if each.pattern.startswith("*/")
-            else each
-            for each in policy.assets
+            msgspec.structs.replace(rule, pattern=f"{member}/{rule.pattern.removeprefix('*/')}")
+            if rule.pattern.startswith("*/")
+            else rule
+            for rule in policy.assets
         ),
     )
 
 
-def _written(place: Path) -> Path:
+def _write_default_rules(place: Path) -> Path:
     """A folder with rules that cover everything and permit it, for a project without rules."""
     place.mkdir(mode=0o700, exist_ok=True)
     for name, text in (

@@ -76,7 +76,7 @@ def unsent(core: CoalitionCore, sent: Position, last: Position) -> tuple[list[by
         for first in (sent.records, stop)
     )
     # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
-    return [each for each in ids if each not in later], Position(stop, number)
+    return [record for record in ids if record not in later], Position(stop, number)
 
 
 def place_of(core: CoalitionCore, realm: str, asset: str, partition: str) -> DatasetForm | None:
@@ -91,9 +91,9 @@ def note_places(core: CoalitionCore, form: ActuationForm, answer: ActuationAnswe
     with first.store.batch():
         for asked, reply in zip((form, *form.also), (answer, *answer.also), strict=False):
             place, record = asked.dataset, bytes.fromhex(reply.actuation)
-            made = core.coalitions.holder(record, core).holdings.get(record, Actuation)
-            if made is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
-                slot = (made.header.realm, made.body.asset, made.body.partition)
+            version = core.coalitions.holder(record, core).holdings.get(record, Actuation)
+            if version is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
+                slot = (version.header.realm, version.body.asset, version.body.partition)
                 if place_of(core, *slot) != place:
                     first.store.save(Dataset(*slot, place.namespace, place.name))
 
@@ -103,15 +103,15 @@ def note_failure(core: CoalitionCore, form: FailureForm) -> FailureAnswer:
     codes = [code[:CODE_CHARS_MAX] for code in form.codes[:CODES_MAX]]
     count = 0
     for coalition, intent in together(core, id_in_form(form.intent, "intent")):
-        permits = [said.id for said in coalition.holdings.about(intent) if isinstance(said.body, Permit)]
+        permits = [held.id for held in coalition.holdings.about(intent) if isinstance(held.body, Permit)]
         begun = [
-            said
+            start
             for permit in permits
-            for said in only(Start, coalition.holdings.under(permit))
-            if (said.member, said.body.run.run) == (coalition.identity.member, form.run[:RUN_CHARS])
+            for start in only(Start, coalition.holdings.under(permit))
+            if (start.member, start.body.run.run) == (coalition.identity.member, form.run[:RUN_CHARS])
         ]
         begun.sort(key=lambda start: (start.header.at, start.body.attempt))
-        newest = {(said.body.asset, said.body.partition): said.id for said in begun}
+        newest = {(start.body.asset, start.body.partition): start.id for start in begun}
         if newest:
             _add_failure(coalition, list(newest.values()), codes)
         count += len(newest)

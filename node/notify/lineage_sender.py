@@ -65,10 +65,10 @@ class LineageSender:
 
     def _realm_of(self, slot: Slot) -> str:
         """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""
-        found = trio.from_thread.run(
+        versions = trio.from_thread.run(
             self._service.call, partial(self._service.core.coalitions.versions_in, slot)
         )
-        return found[0][1].header.realm if found else PRODUCTION
+        return versions[0][1].header.realm if versions else PRODUCTION
 
     async def _deliver(self, body: bytes) -> None:
         """Try until the endpoint accepts an event, or refuses it for good."""

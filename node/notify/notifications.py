@@ -99,27 +99,27 @@ def situation(
             settled[name] = views.intent_row(core, record)
         elif name not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
             approved.add(name)
-    found = {f"{each.actuation.hex()} {each.state}": each.actuation for each in own_wrong(core)}
-    fresh = [each for each in found if wrong is not None and each not in wrong][:WRONG_MAX]
+    wrong_now = {f"{entry.actuation.hex()} {entry.state}": entry.actuation for entry in own_wrong(core)}
+    fresh = [key for key in wrong_now if wrong is not None and key not in wrong][:WRONG_MAX]
     return Situation(
         waiting,
         refused,
         frozenset(row["intent"] for row in rows if row["standing"] == "asking"),
         settled,
         frozenset(approved),
-        frozenset(found),
-        {each: _wrong_row(core, found[each]) for each in fresh},
+        frozenset(wrong_now),
+        {key: _wrong_row(core, wrong_now[key]) for key in fresh},
     )
 
 
 def _wrong_row(core: CoalitionCore, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
-    made = core.holdings.get(version, Actuation)
-    told = wrong_version(core, made) if made is not None else None
-    asked = core.holdings.get(made.body.intent, Intent) if made is not None else None
-    if told is None or asked is None:
+    record = core.holdings.get(version, Actuation)
+    shown = wrong_version(core, record) if record is not None else None
+    intent = core.holdings.get(record.body.intent, Intent) if record is not None else None
+    if shown is None or intent is None:
         return None
-    return views.intent_row(core, asked) | {"causes": told["causes"], "version": told}
+    return views.intent_row(core, intent) | {"causes": shown["causes"], "version": shown}
 
 
 def _causes(core: CoalitionCore, row: Json) -> Json:
@@ -153,9 +153,9 @@ class _LastNotification:
     declined: frozenset[str]
 
 
-def _told_of(row: Json) -> _LastNotification:
+def _notification_of(row: Json) -> _LastNotification:
     lacks = ",".join(sorted(f"{need['code']} {need['message']}" for need in row["needs"]))
-    declined = (each["message"] for each in row.get("causes", ()) if each["code"] == "approval_declined")
+    declined = (cause["message"] for cause in row.get("causes", ()) if cause["code"] == "approval_declined")
     return _LastNotification("held" if row["standing"] == "held" else "waits", lacks, frozenset(declined))
 
 
@@ -188,41 +188,41 @@ class IntentChanges:
 
     def news(self, now: Situation) -> list[IntentNews]:
         """Return what is to be reported, and remember that it was reported."""
-        found: list[IntentNews] = []
+        news: list[IntentNews] = []
         for intent, row in now.waiting.items():
-            told = _told_of(row)
+            latest = _notification_of(row)
             before = self._told.get(intent)
-            if before == told:
+            if before == latest:
                 continue
             self._told.pop(intent, None)
-            self._told[intent] = told
-            if before is None or (before.event, before.lacks) != (told.event, told.lacks):
-                found.append(IntentNews(told.event, row))
-            elif told.declined - before.declined:
-                found.append(IntentNews("declined", row))
-        for intent in [each for each in self._told if each not in now.waiting and each not in now.asking]:
+            self._told[intent] = latest
+            if before is None or (before.event, before.lacks) != (latest.event, latest.lacks):
+                news.append(IntentNews(latest.event, row))
+            elif latest.declined - before.declined:
+                news.append(IntentNews("declined", row))
+        for intent in [name for name in self._told if name not in now.waiting and name not in now.asking]:
             if intent in now.approved:
                 # If the intent waits again, that is reported again.
                 self._told[intent] = _BEFORE
                 continue
             del self._told[intent]
             if intent in now.settled:
-                found.append(IntentNews("decided", now.settled[intent]))
-        waited = {each.row["intent"] for each in found}
+                news.append(IntentNews("decided", now.settled[intent]))
+        waited = {piece.row["intent"] for piece in news}
         if self._refused is not None:
             fresh = [i for i in now.refused if i not in self._refused and i not in waited]
-            found += [IntentNews("refused", now.refused[intent]) for intent in fresh]
+            news += [IntentNews("refused", now.refused[intent]) for intent in fresh]
         self._refused = set(now.refused)
         for row in now.wrong_told.values():
             if row is not None:
-                found.append(
+                news.append(
                     IntentNews("marked" if row["version"]["state"] == "marked" else "taken_back", row)
                 )
         known = now.wrong if self._wrong is None else self._wrong | set(now.wrong_told)
         self._wrong = known & now.wrong
         while len(self._told) > REMEMBERED_MAX:
             del self._told[next(iter(self._told))]
-        return found
+        return news
 
 
 def teller_from_here(core: CoalitionCore) -> IntentChanges:
@@ -232,7 +232,7 @@ def teller_from_here(core: CoalitionCore) -> IntentChanges:
     decided already, and nobody would hear of that.
     """
     begun = situation(core, ())
-    return IntentChanges((*(each.hex() for each in core.waited), *begun.waiting), begun)
+    return IntentChanges((*(intent.hex() for intent in core.waited), *begun.waiting), begun)
 
 
 @dataclass
@@ -247,13 +247,13 @@ class Notifier:
     watch: Watch
     config: Config
     page: Callable[[], str]
-    _teller: IntentChanges = field(default_factory=IntentChanges)
+    _changes: IntentChanges = field(default_factory=IntentChanges)
 
     async def begin(self) -> None:
         """Record the present situation, before the node does anything."""
 
         async def look() -> None:
-            self._teller = await self.service.call(partial(teller_from_here, self.service.core))
+            self._changes = await self.service.call(partial(teller_from_here, self.service.core))
 
         await self.service.unharmed("this node", look)
 
@@ -269,14 +269,14 @@ class Notifier:
                     await self.watch.news(LOOK_AGAIN_S, changed)
 
     async def _tell(self, webhook: Webhook) -> None:
-        core, teller = self.service.core, self._teller
-        seen = await self.service.call(partial(situation, core, teller.told, teller.wrong))
-        for news in teller.news(seen):
+        core, changes = self.service.core, self._changes
+        seen = await self.service.call(partial(situation, core, changes.told, changes.wrong))
+        for news in changes.news(seen):
             # Decided intents are looked up only now: their reasons cost more than the rest of a look.
             causes = await self.service.call(partial(_causes, core, news.row))
-            webhook.put(self._said(news, causes, core.clock.now()), news.row["member"])
+            webhook.put(self._message(news, causes, core.clock.now()), news.row["member"])
 
-    def _said(self, news: IntentNews, causes: Json, now: int) -> Json:
+    def _message(self, news: IntentNews, causes: Json, now: int) -> Json:
         row = news.row
         page = self.page()
         version = row.get("version")

@@ -128,8 +128,8 @@ class Webhook:
     def put(self, value: Any, member: str = "") -> None:
         """Queue a notification about something that `member` asked for. Never waits."""
         if len(self._queue) >= QUEUE_MAX:
-            whose = [each for each, _ in self._queue]
-            del self._queue[whose.index(Counter(whose).most_common(1)[0][0])]
+            askers = [asker for asker, _ in self._queue]
+            del self._queue[askers.index(Counter(askers).most_common(1)[0][0])]
             self._count("dropped")
             log.warning("notification_dropped", waiting=QUEUE_MAX)
         self._queue.append((member, msgspec.json.encode(value)))

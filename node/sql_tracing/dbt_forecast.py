@@ -31,17 +31,17 @@ def forecast(code: str, dialect: str) -> SqlSources:
     plain = _TABLE.sub(_as_table, _SILENT.sub(" ", code))
     sql = _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", _BLOCK.sub(" ", plain))
     sql = _MACRO.sub(_as_call, sql)
-    found = sql_sources(sql, dialect)
-    if found.is_read or sql != plain:
-        return found
+    sources = sql_sources(sql, dialect)
+    if sources.is_read or sql != plain:
+        return sources
     # The database may understand what sqlglot does not. Any word may then be the name of a column.
     words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))
-    return SqlSources([(each, frozenset({ALL_COLUMNS})) for each in words], complete=False)
+    return SqlSources([(word, frozenset({ALL_COLUMNS})) for word in words], complete=False)
 
 
 def _as_table(call: re.Match[str]) -> str:
     """A table under its last name, which the query may use without an alias."""
-    names = [each[1:-1] for each in _TEXT.findall(call[0].partition("=")[0])]
+    names = [text[1:-1] for text in _TEXT.findall(call[0].partition("=")[0])]
     return f'{MARK}schema."{names[-1] if names else "this"}"'
 
 
@@ -57,7 +57,7 @@ def _quoted(name: str) -> str:
 
 def over_all_steps(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
     """By column of some queries that read each other: the columns under other names that it is made from."""
-    found: dict[str, list[str]] = {}
+    sources: dict[str, list[str]] = {}
     for name in {name for step in steps for name in step}:
         reached = {(name, -1)}
         waiting = list(reached)
@@ -65,10 +65,10 @@ def over_all_steps(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, l
             read, reader = waiting.pop()
             # A query does not read its own result.
             more = {
-                (each, at) for at, step in enumerate(steps) if at != reader for each in step.get(read, ())
+                (source, at) for at, step in enumerate(steps) if at != reader for source in step.get(read, ())
             }
             waiting += more - reached
             reached |= more
-        if others := sorted({each for each, _ in reached} - {name}):
-            found[name] = others
-    return found
+        if others := sorted({source for source, _ in reached} - {name}):
+            sources[name] = others
+    return sources

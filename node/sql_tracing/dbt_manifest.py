@@ -48,7 +48,7 @@ class _Column(msgspec.Struct, frozen=True):
     data_type: str | None = None
 
 
-class _Above(msgspec.Struct, frozen=True):
+class _DependsOn(msgspec.Struct, frozen=True):
     nodes: tuple[str, ...] = ()
 
 
@@ -61,7 +61,7 @@ class _Node(msgspec.Struct, frozen=True):
     meta: dict[str, Any] | None = None
     config: _Config = _Config()
     columns: dict[str, _Column] = {}
-    depends_on: _Above = _Above()
+    depends_on: _DependsOn = _DependsOn()
     language: str = "sql"
     raw_code: str = ""
     compiled_code: str | None = None
@@ -127,7 +127,7 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
             meta=_meta(nodes[unique_id]),
             columns={name: _meta(column) for name, column in nodes[unique_id].columns.items()},
             contract=(nodes[unique_id].config.contract or _Contract()).enforced,
-            types={n: each.data_type for n, each in nodes[unique_id].columns.items() if each.data_type},
+            types={n: column.data_type for n, column in nodes[unique_id].columns.items() if column.data_type},
             described=partial(dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
         )
         for unique_id, key in keys.items()
@@ -161,24 +161,24 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     waiting = [unique_id]
     try:
         while waiting:
-            each = waiting.pop()
-            raw = manifest["nodes"].get(each) or manifest["sources"].get(each)
-            if raw is None or each in nodes:
+            node_id = waiting.pop()
+            raw = manifest["nodes"].get(node_id) or manifest["sources"].get(node_id)
+            if raw is None or node_id in nodes:
                 continue
-            if each == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
-                nodes[each] = msgspec.convert(raw, _Node)
-                waiting += nodes[each].depends_on.nodes
+            if node_id == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
+                nodes[node_id] = msgspec.convert(raw, _Node)
+                waiting += nodes[node_id].depends_on.nodes
         stated = {
             name: _meta(column).get("comity")
             for node in nodes.values()
             for name, column in node.columns.items()
         }
         classes = {
-            name: msgspec.convert(said, DbtStatement).data_class for name, said in stated.items() if said
+            name: msgspec.convert(meta, DbtStatement).data_class for name, meta in stated.items() if meta
         }
     except msgspec.ValidationError as exc:
-        said = f"meta.comity of a column of {unique_id} in dbt is not of the form {{data_class: health}}"
-        raise ConfigError(f"{said}: {exc}") from exc
+        problem = f"meta.comity of a column of {unique_id} in dbt is not of the form {{data_class: health}}"
+        raise ConfigError(f"{problem}: {exc}") from exc
     dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
     if unique_id not in nodes or nodes[unique_id].language != "sql":
         return DbtColumns(classes, {}, complete=unique_id not in nodes, is_checked=False)
@@ -196,8 +196,8 @@ def _added_by_dbt(node: _Node) -> dict[str, frozenset[str]]:
         return {}
     config, renamed = node.config, node.config.snapshot_meta_column_names or {}
     key, time = (
-        frozenset(re.findall(r"\w+", str(each or "").lower()))
-        for each in (config.unique_key, config.updated_at)
+        frozenset(re.findall(r"\w+", str(setting or "").lower()))
+        for setting in (config.unique_key, config.updated_at)
     )
     added = {"dbt_scd_id": key | time, "dbt_updated_at": time, "dbt_valid_from": time, "dbt_valid_to": time}
     return {(renamed.get(name) or name).lower(): read for name, read in added.items()}
@@ -215,8 +215,8 @@ def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
     """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
     raw: Any = manifest["nodes"].get(unique_id) or {}
     meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
-    said: Any = meta.get("comity")
-    return cast("dict[str, object]", said).get("subject") if isinstance(said, dict) else None
+    stated: Any = meta.get("comity")
+    return cast("dict[str, object]", stated).get("subject") if isinstance(stated, dict) else None
 
 
 def _meta(described: _Node | _Column) -> dict[str, Any]:

@@ -43,7 +43,7 @@ def stem(name: str) -> str:
     return re.sub(r"([_:][0-9]+)+$", "", name.lower())
 
 
-def _add(item: Any, more: Iterable[Any]) -> None:
+def _add_sources(item: Any, more: Iterable[Any]) -> None:
     """Give further sources to a column that has an alias."""
     item.set("this", exp.Tuple(expressions=[item.this, *more]))
 
@@ -61,14 +61,14 @@ def simplified(tree: Any, dialect: str) -> Any:
     for join in list(tree.find_all(exp.Join)):
         join.set("on", None)
     for select in list(tree.find_all(exp.Select)):
-        select.set("expressions", [_named(each, at, dialect) for at, each in enumerate(select.selects)])
+        select.set("expressions", [_named(column, at, dialect) for at, column in enumerate(select.selects)])
     for part in reversed(list(tree.find_all(exp.Count, exp.Exists, exp.Window))):
         # `count(COLUMNS(*))` is many columns.
         if not part.find(exp.Columns):
             part.replace(part.this if isinstance(part, exp.Window) else exp.Null())
     for unnest in tree.find_all(exp.Unnest) if dialect == "postgres" else ():
         # There, the alias of such a table is also the name of its column.
-        has_star = any(each.is_star for each in unnest.parent_select.selects)
+        has_star = any(column.is_star for column in unnest.parent_select.selects)
         if unnest.alias and not unnest.alias_column_names and not has_star:
             unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
     for dot in list(tree.find_all(exp.Dot)) if dialect != "postgres" else ():
@@ -97,7 +97,7 @@ def _read_receiver(dot: Any) -> None:
     if not isinstance(dot.this, exp.Identifier):
         return
     for above in _ancestors(dot):
-        if isinstance(above, exp.Lambda) and dot.this.name in (each.name for each in above.expressions):
+        if isinstance(above, exp.Lambda) and dot.this.name in (name.name for name in above.expressions):
             return
     if isinstance(dot.expression, exp.Identifier):
         dot.replace(exp.column(dot.expression.name, table=dot.this.name))
@@ -118,16 +118,16 @@ def _without_unpivot(tree: Any, pivot: Any) -> Any:
         return tree
     if is_clause:
         items, into = pivot.fields[0].expressions, [pivot.fields[0].this, *pivot.expressions]
-        names = [name.name for each in into for name in each.find_all(exp.Identifier)]
+        names = [name.name for part in into for name in part.find_all(exp.Identifier)]
     else:
         items, into = pivot.expressions, pivot.args.get("into")
-        names = [each.name for each in (into.this, *into.expressions)] if into else ["name", "value"]
+        names = [part.name for part in (into.this, *into.expressions)] if into else ["name", "value"]
     is_plain = len(source.args.get("pivots") or ()) == is_clause and not source.args.get("joins")
-    if not is_plain or any(each.find(exp.Star, exp.Columns, exp.PositionalColumn) for each in items):
+    if not is_plain or any(part.find(exp.Star, exp.Columns, exp.PositionalColumn) for part in items):
         return tree
-    read = [column for each in items for column in each.find_all(exp.Column)]
-    values = [exp.alias_(exp.Tuple(expressions=[each.copy() for each in read]), name) for name in names[1:]]
-    star = exp.Star(except_=[exp.column(each.name) for each in read])
+    read = [column for part in items for column in part.find_all(exp.Column)]
+    values = [exp.alias_(exp.Tuple(expressions=[ref.copy() for ref in read]), name) for name in names[1:]]
+    star = exp.Star(except_=[exp.column(ref.name) for ref in read])
     inner = source.copy()
     inner.set("pivots", None)
     select = exp.Select(
@@ -153,13 +153,13 @@ def before_names(tree: Any, dialect: str, columns: Container[str]) -> None:
     """
     if tree.find(exp.Pivot, exp.Describe, exp.Summarize) or not isinstance(tree, exp.Query):
         raise UnsureError
-    by_place = any(not each.args.get("by_name") for each in tree.find_all(exp.SetOperation)) or any(
-        each.columns and isinstance(each.parent, (exp.CTE, exp.Subquery))
-        for each in tree.find_all(exp.TableAlias)
+    by_place = any(not union.args.get("by_name") for union in tree.find_all(exp.SetOperation)) or any(
+        alias.columns and isinstance(alias.parent, (exp.CTE, exp.Subquery))
+        for alias in tree.find_all(exp.TableAlias)
     )
     for select in list(tree.find_all(exp.Select)):
         _check_stars(select, by_place=by_place)
-        for item in (each for each in select.selects if isinstance(each, exp.Alias)):
+        for item in (column for column in select.selects if isinstance(column, exp.Alias)):
             parts = list(scopes.find_all_in_scope(item, (exp.Star, exp.Columns)))
             is_one = dialect == "postgres" and not item.alias.startswith(UNNAMED)
             if not is_one and not all(map(_is_unpacked, parts)):
@@ -197,20 +197,20 @@ def _check_stars(select: Any, *, by_place: bool) -> None:
     Raises:
         UnsureError: it may not.
     """
-    items = [each for each in select.selects if not isinstance(each, exp.Alias)]
-    stars = [each.find(exp.Star) for each in items]
-    tables, joins = [each.text("table") for each in items], list(scopes.find_all_in_scope(select, exp.Join))
-    options = [each for star in stars for key in _STAR_OPTIONS for each in star.args.get(key) or ()]
+    items = [part for part in select.selects if not isinstance(part, exp.Alias)]
+    stars = [part.find(exp.Star) for part in items]
+    tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
+    options = [option for star in stars for key in _STAR_OPTIONS for option in star.args.get(key) or ()]
     if options and len(items) > 1 and ("" in tables or len(set(tables)) < len(tables)):
         raise UnsureError
     if "" in tables and joins:
-        is_in_order = all(isinstance(each.this, exp.Table) for each in (select.args["from_"], *joins))
-        is_merged = any(each.args.get("using") or each.method == "NATURAL" for each in joins)
+        is_in_order = all(isinstance(part.this, exp.Table) for part in (select.args["from_"], *joins))
+        is_merged = any(join.args.get("using") or join.method == "NATURAL" for join in joins)
         if by_place and (is_merged or not is_in_order):
             raise UnsureError
-        if is_merged and any(each.arg_key != "except_" for each in options):
+        if is_merged and any(option.arg_key != "except_" for option in options):
             raise UnsureError
-        if any(each.unalias().text("table") for each in options if each.arg_key != "replace"):
+        if any(option.unalias().text("table") for option in options if option.arg_key != "replace"):
             raise UnsureError
 
 
@@ -220,7 +220,7 @@ def _is_in_map(entry: Any) -> bool:
 
 def _mark_values(tree: Any, columns: Container[str]) -> None:
     """Put a column or a doubt wherever an expression reads values that sqlglot does not see."""
-    aliases = {each.alias for each in tree.find_all(exp.Alias)}
+    aliases = {alias.alias for alias in tree.find_all(exp.Alias)}
     for part in reversed(list(tree.walk())):
         item = part.parent if isinstance(part, exp.Star) and isinstance(part.parent, exp.Column) else part
         if isinstance(part, (exp.Star, exp.Columns, exp.PositionalColumn)):
@@ -236,8 +236,8 @@ def _mark_values(tree: Any, columns: Container[str]) -> None:
             part.replace(exp.column(part.name))
         elif isinstance(part, exp.Lambda):
             # sqlglot also takes the JSON operator in `upper(doc -> 'a')` for a lambda.
-            used = {each.name for each in part.this.find_all(exp.Identifier)} - aliases
-            read = [each.name for each in part.expressions if each.name in columns or each.name not in used]
+            used = {word.name for word in part.this.find_all(exp.Identifier)} - aliases
+            read = [word.name for word in part.expressions if word.name in columns or word.name not in used]
             part.set("this", exp.Tuple(expressions=[part.this, *map(exp.column, read)]))
         elif isinstance(part, exp.Func) and not any(part.args.values()):
             # A column may have a name such as `current_user`.
@@ -256,7 +256,7 @@ def after_names(tree: Any, dialect: str, unique: Container[str]) -> None:
         UnsureError: the columns of a part of it are not known.
     """
     for select in tree.find_all(exp.Select):
-        select.set("expressions", [_aliased(each) for each in select.selects])
+        select.set("expressions", [_aliased(column) for column in select.selects])
     for select in reversed(list(tree.find_all(exp.Select))):
         _follow_aliases(select, unique)
         if select is not tree:
@@ -270,9 +270,9 @@ def after_names(tree: Any, dialect: str, unique: Container[str]) -> None:
         _align(union)
     for table in list(tree.find_all(exp.Table)):
         # sqlglot follows only one round of a recursion.
-        if (cte := cte_of(table)) is not None and any(each is cte for each in _ancestors(table)):
+        if (cte := cte_of(table)) is not None and any(above is cte for above in _ancestors(table)):
             for item in selects_of(cte.this)[0].selects:
-                _add(item, [doubt()])
+                _add_sources(item, [doubt()])
 
 
 def _aliased(item: Any) -> Any:
@@ -290,7 +290,7 @@ def _follow_aliases(select: Any, unique: Container[str]) -> None:
         for column in list(scopes.find_all_in_scope(item, exp.Column)):
             meant = None if column.table or column.name not in unique else earlier.get(column.name)
             if meant is not None and not meant.find(exp.Query, exp.TableColumn):
-                read = {(each.table, each.name) for each in meant.find_all(exp.Column)}
+                read = {(source.table, source.name) for source in meant.find_all(exp.Column)}
                 read.add((PERHAPS, column.name))
                 column.replace(
                     exp.Tuple(expressions=[exp.column(name, table or None) for table, name in read])
@@ -306,7 +306,9 @@ def _mark_shadowed(select: Any, dialect: str) -> None:
         is_spread = _may_spread(item, dialect)
         read = [doubt()] if item.find(exp.Query, exp.TableColumn) else list(item.find_all(exp.Column))
         if stem(item.alias) in repeated or spread:
-            _add(item, [doubt()] if stem(item.alias) in repeated else [each.copy() for each in spread])
+            _add_sources(
+                item, [doubt()] if stem(item.alias) in repeated else [column.copy() for column in spread]
+            )
         spread += read if is_spread else ()
 
 
@@ -317,7 +319,7 @@ def _align(union: Any) -> None:
         UnsureError: the sides do not fit.
     """
     sides = selects_of(union.this), selects_of(union.expression)
-    if not all(isinstance(each, exp.Select) for side in sides for each in side):
+    if not all(isinstance(query, exp.Select) for side in sides for query in side):
         raise UnsureError
     left, right = (side[0].named_selects for side in sides)
     if not union.args.get("by_name"):

@@ -27,8 +27,8 @@ def sql_sources(
         from comity.node.sql_tracing.tracing import traced
 
         # pyright knows this module by two names.
-        found: Any = traced
-        return cast("SqlSources", found(sql, dialect, columns_of, result))
+        trace: Any = traced
+        return cast("SqlSources", trace(sql, dialect, columns_of, result))
     except Exception:  # noqa: BLE001  # sqlglot may be missing, and raises more than its own errors
         columns = [(name, frozenset({ALL_COLUMNS})) for name in result or ()]
         return SqlSources(columns, complete=result is not None, is_read=False)

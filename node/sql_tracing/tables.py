@@ -31,18 +31,20 @@ class Tables:
             if cte_of(table) is not None:
                 _rename_in_subquery(table)
                 continue
-            name, renamed = f"{MARK}{len(self.columns)}", [each.lower() for each in table.alias_column_names]
+            name, renamed = f"{MARK}{len(self.columns)}", [new.lower() for new in table.alias_column_names]
             if isinstance(table.this, exp.GenerateSeries):
-                self.columns[name] = dict.fromkeys(renamed or [_series(table, dialect)], frozenset[str]())
+                self.columns[name] = dict.fromkeys(
+                    renamed or [_series_column(table, dialect)], frozenset[str]()
+                )
             elif (real := columns_of and _real_columns(table, dialect, columns_of)) is None:
                 self.unknown.add(name)
                 self.columns[name] = dict.fromkeys([*renamed, f"{name}_others"], EVERYTHING)
             else:
-                names = [*renamed, *(each.lower() for each in real[len(renamed) :])]
+                names = [*renamed, *(column.lower() for column in real[len(renamed) :])]
                 if len(set(names)) != len(real):
                     raise ValueError("two columns have one name")
                 self.columns[name] = {
-                    shown: frozenset({each}) for shown, each in zip(names, real, strict=True)
+                    shown: frozenset({column}) for shown, column in zip(names, real, strict=True)
                 }
             table.set("alias", exp.TableAlias(this=exp.to_identifier(table.alias_or_name or name)))
             for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
@@ -55,12 +57,12 @@ class Tables:
     def most(self, tree: Any) -> frozenset[str]:
         """The sources of a column in doubt: those that the query names, and all of a table that it takes whole."""
         named = names_in(tree)
-        found = set(named if self.unknown else ())
+        sources = set(named if self.unknown else ())
         for table in tree.find_all(exp.Table):
             columns = self.columns.get(table.name, {})
             is_whole = bool(columns) and self._is_taken_whole(tree, table)
-            found.update(*(real for name, real in columns.items() if is_whole or name in named))
-        return frozenset(found)
+            sources.update(*(real for name, real in columns.items() if is_whole or name in named))
+        return frozenset(sources)
 
     def _is_taken_whole(self, tree: Any, table: Any) -> bool:
         """Whether the query may read columns of a table without their names."""
@@ -78,7 +80,7 @@ class Tables:
             is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
             if not is_of_one and part.find_ancestor(exp.Select) is select:
                 return True
-        return any(self._means_row(table, each) for each in tree.find_all(exp.Identifier))
+        return any(self._means_row(table, name) for name in tree.find_all(exp.Identifier))
 
     def _means_row(self, table: Any, name: Any) -> bool:
         """Whether a name may stand for a whole row of a table, as in `to_json(p)`, `p.*` and `p.to_json`."""
@@ -87,7 +89,7 @@ class Tables:
             return False
         if not isinstance(above, exp.Column):
             return True
-        parts = [each.name for each in above.parts]
+        parts = [part.name for part in above.parts]
         column = parts[min(parts.index(name.name) + 1, len(parts) - 1)]
         if table.name in self.unknown:
             return column in ("*", name.name)
@@ -99,26 +101,26 @@ class Tables:
         Returns:
             False if the query pairs unknown columns by their places. They are then supposed to have equal names.
         """
-        found, is_sure = list(scopes.traverse_scope(tree)), True
-        by_query = {id(scope.expression): scope for scope in found}
+        all_scopes, is_sure = list(scopes.traverse_scope(tree)), True
+        by_query = {id(scope.expression): scope for scope in all_scopes}
         for union in tree.find_all(exp.SetOperation):
-            sides = [any(self._below(by_query[id(each)])) for each in selects_of(union)]
+            sides = [any(self._unknown_below(by_query[id(select)])) for select in selects_of(union)]
             if any(sides) and not union.args.get("by_name"):
                 is_sure = False
                 union.set("by_name", all(sides))
-        for scope in (each for each in found if isinstance(each.expression, exp.Select)):
+        for scope in (query for query in all_scopes if isinstance(query.expression, exp.Select)):
             sources = {name: source for name, (_, source) in scope.selected_sources.items()}
             for join in scope.find_all(exp.Join):
                 for name in join.args.get("using") or ():
                     for source in sources.values():
                         self._give([source], name.name, by_query)
-            for qualifier, name in sorted(_wanted(scope, sources), reverse=True):
+            for qualifier, name in sorted(_columns_taken(scope, sources), reverse=True):
                 self._give([sources[qualifier]] if qualifier else list(sources.values()), name, by_query)
         return is_sure
 
     def _give(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
         """Give a column to the first unknown table behind some sources, unless one of these has it."""
-        if any(self._has(each, name, by_query) for each in sources):
+        if any(self._has(source, name, by_query) for source in sources):
             return
         for source in sources:
             if isinstance(source, exp.Table) and source.name in self.unknown:
@@ -134,20 +136,20 @@ class Tables:
             return name in self.columns.get(source.name, ()) or name in source.alias_column_names
         return name in source.outer_columns or any(
             name in _names_given(select)
-            or any(self._has(each, name, by_query) for each in _starred(by_query.get(id(select))))
+            or any(self._has(inner, name, by_query) for inner in _starred(by_query.get(id(select))))
             for select in selects_of(source.expression)
         )
 
-    def _below(self, scope: Any) -> Iterator[str]:
+    def _unknown_below(self, scope: Any) -> Iterator[str]:
         """The unknown tables whose columns a query passes on by `*`."""
         for source in _starred(scope):
             if isinstance(source, exp.Table):
                 yield from {source.name} & self.unknown
             else:
-                yield from self._below(source)
+                yield from self._unknown_below(source)
 
 
-def _series(table: Any, dialect: str) -> str:
+def _series_column(table: Any, dialect: str) -> str:
     """The name of the column of a series of numbers or times."""
     name = "range" if table.this.args.get("is_end_exclusive") else "generate_series"
     return str(table.alias or name) if dialect == "postgres" else name
@@ -165,22 +167,22 @@ def _real_columns(table: Any, dialect: str, columns_of: ColumnsOf) -> list[str] 
     if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
         raise ValueError("a text is run as a query")
     bare = exp.Table(
-        **{key: each.copy() for key in ("this", "db", "catalog") if (each := table.args.get(key))}
+        **{key: part.copy() for key in ("this", "db", "catalog") if (part := table.args.get(key))}
     )
     for name in bare.find_all(exp.Identifier):
         name.set("this", name.meta.get(MARK, name.name))
-    found = columns_of(tuple(each.name for each in table.parts), bare.sql(dialect))
-    return None if found is None else list(found)
+    columns = columns_of(tuple(part.name for part in table.parts), bare.sql(dialect))
+    return None if columns is None else list(columns)
 
 
 def names_in(tree: Any) -> set[str]:
     """The names in a query that may be those of columns."""
     return {
-        each.name
-        for each in tree.find_all(exp.Identifier)
-        if not isinstance(each.parent, exp.Table)
-        and not (isinstance(each.parent, exp.TableAlias) and each.arg_key == "this")
-        and not each.name.startswith(MARK)
+        word.name
+        for word in tree.find_all(exp.Identifier)
+        if not isinstance(word.parent, exp.Table)
+        and not (isinstance(word.parent, exp.TableAlias) and word.arg_key == "this")
+        and not word.name.startswith(MARK)
     }
 
 
@@ -196,7 +198,7 @@ def cte_of(table: Any) -> Any:
     while above is not None:
         path.add(id(above))
         ctes = list(getattr(above.args.get("with_"), "expressions", ()))
-        own = next((at for at, each in enumerate(ctes) if id(each) in path), len(ctes))
+        own = next((at for at, cte in enumerate(ctes) if id(cte) in path), len(ctes))
         for at, cte in enumerate(ctes):
             if cte.alias != table.name:
                 continue
@@ -212,25 +214,25 @@ def cte_of(table: Any) -> Any:
 
 def selects_of(query: Any) -> list[Any]:
     """The queries that a union is made of, from left to right. Any other query is its own only part."""
-    found: list[Any] = []
+    selects: list[Any] = []
     waiting = [query]
     while waiting:
-        each = waiting.pop()
-        if isinstance(each, exp.SetOperation):
-            waiting += (each.expression, each.this)
-        elif isinstance(each, exp.Subquery):
-            waiting.append(each.this)
+        part = waiting.pop()
+        if isinstance(part, exp.SetOperation):
+            waiting += (part.expression, part.this)
+        elif isinstance(part, exp.Subquery):
+            waiting.append(part.this)
         else:
-            found.append(each)
-    return found
+            selects.append(part)
+    return selects
 
 
 def _names_given(select: Any) -> set[str]:
     """The names that a query gives itself, also by `* RENAME`."""
     items = select.selects if isinstance(select, exp.Select) else ()
-    stars = [each.find(exp.Star) for each in items if each.is_star]
+    stars = [part.find(exp.Star) for part in items if part.is_star]
     return {
-        each.alias_or_name for each in (*items, *(new for s in stars for new in s.args.get("rename") or ()))
+        part.alias_or_name for part in (*items, *(new for s in stars for new in s.args.get("rename") or ()))
     }
 
 
@@ -244,21 +246,21 @@ def _starred(scope: Any) -> list[Any]:
             scope.set_operation_scopes if hasattr(scope, "set_operation_scopes") else scope.union_scopes
         )
     items = scope.expression.selects if isinstance(scope.expression, exp.Select) else ()
-    starred = {each.text("table") for each in items if each.is_star}
+    starred = {part.text("table") for part in items if part.is_star}
     return [source for name, (_, source) in scope.selected_sources.items() if starred & {"", name}]
 
 
-def _wanted(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _columns_taken(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """The columns that a query seems to take from its tables, each after the alias of its table if it names one."""
     select = scope.expression
     functions = [node for node, _ in scope.selected_sources.values() if not isinstance(node, exp.Query)]
-    functions = [each for each in functions if isinstance(each, exp.UDTF) or each.find(exp.Column)]
+    functions = [call for call in functions if isinstance(call, exp.UDTF) or call.find(exp.Column)]
     # A name without a table may be a column of such a function.
-    is_open = any(not each.alias_column_names and not each.find(exp.Select) for each in functions)
+    is_open = any(not call.alias_column_names and not call.find(exp.Select) for call in functions)
     earlier = set(sources)
     for item in (*functions, *select.selects):
         for column in scopes.find_all_in_scope(item, exp.Column):
-            first, *others = (each.name for each in column.parts)
+            first, *others = (part.name for part in column.parts)
             if column.is_star or first.startswith(MARK):
                 continue
             if others and first in sources:
@@ -266,5 +268,5 @@ def _wanted(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, str]]:
             elif first not in earlier and not (is_open and item.parent is select):
                 yield "", first
         for star in item.find_all(exp.Star) if item.is_star else ():
-            yield from ((item.text("table"), each.alias) for each in star.args.get("replace") or ())
+            yield from ((item.text("table"), new.alias) for new in star.args.get("replace") or ())
         earlier.add(item.alias)

@@ -26,23 +26,27 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     """See `sql_sources`. It raises whatever sqlglot raises for a text that is not one query."""
     dialect = dialect if sqlglot.Dialect.get(dialect) else ""
     (tree,) = (
-        each for each in sqlglot.parse(sql, read=dialect) if each and not isinstance(each, exp.Semicolon)
+        part for part in sqlglot.parse(sql, read=dialect) if part and not isinstance(part, exp.Semicolon)
     )
-    if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table) or any(map(_hides, tree.walk())):
+    if (
+        isinstance(tree, exp.Command)
+        or not tree.find(exp.Query, exp.Table)
+        or any(map(_hides_name, tree.walk()))
+    ):
         raise UnsureError
     has_lists = any(
-        each.name == MACRO and isinstance(each.parent, exp.Select) for each in tree.find_all(exp.Anonymous)
+        call.name == MACRO and isinstance(call.parent, exp.Select) for call in tree.find_all(exp.Anonymous)
     )
     tree = simplified(tree, dialect)
     tables = Tables(tree, dialect, columns_of)
     most, named = tables.most(tree), names_in(tree)
     items = getattr(selects_of(tree)[0], "selects", None) or [exp.Star()]
-    by_name = any(each.is_star for each in items) or any(
-        each.args.get("by_name")
-        for each in tree.find_all(exp.SetOperation)
-        if not each.find_ancestor(exp.Select)
+    by_name = any(column.is_star for column in items) or any(
+        union.args.get("by_name")
+        for union in tree.find_all(exp.SetOperation)
+        if not union.find_ancestor(exp.Select)
     )
-    written = sorted(named) if by_name else [each.alias for each in items]
+    written = sorted(named) if by_name else [column.alias for column in items]
     try:
         if tables.unknown and result is not None:
             raise UnsureError
@@ -56,11 +60,11 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
         is_sure, columns = False, [(name, most) for name in written]
     is_named = not any(name.startswith(UNNAMED) and read for name, read in columns)
     return SqlSources(
-        [each for each in columns if not each[0].startswith(MARK)], is_sure and is_named and not has_lists
+        [pair for pair in columns if not pair[0].startswith(MARK)], is_sure and is_named and not has_lists
     )
 
 
-def _hides(part: Any) -> bool:
+def _hides_name(part: Any) -> bool:
     """Whether a part takes a column without its name, as `IDENTIFIER('email')` and `$2` do."""
     if isinstance(part, exp.Parameter):
         return bool(part.name.isdigit())
@@ -76,11 +80,11 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
     """
     known = tables.names()
     before_names(tree, dialect, known)
-    given = Counter(each.alias for each in tree.find_all(exp.Alias) if each.alias != each.this.output_name)
-    given.update(
-        name.name for each in tree.find_all(exp.TableAlias) for name in each.find_all(exp.Identifier)
+    aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)
+    aliases.update(
+        name.name for alias in tree.find_all(exp.TableAlias) for name in alias.find_all(exp.Identifier)
     )
-    unique = {name for name, count in given.items() if count == 1} - known
+    unique = {name for name, count in aliases.items() if count == 1} - known
     types = {table: dict.fromkeys(columns, "unknown") for table, columns in tables.columns.items()}
     # All names are in lower case by now. Snowflake's rules would turn them into capitals.
     rules = type(sqlglot.Dialect.get_or_raise(dialect))(normalization_strategy="lowercase")
@@ -100,31 +104,31 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
     for place, item in enumerate(first.selects):
         item.set("alias", exp.to_identifier(f"{MARK}{place}"))
     scope = scopes.build_scope(tree)
-    if {id(each) for each in tree.find_all(exp.Select)} - {id(each.expression) for each in scope.traverse()}:
+    if {id(query) for query in tree.find_all(exp.Select)} - {id(sub.expression) for sub in scope.traverse()}:
         raise UnsureError
     options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     return [
-        (name, _ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
+        (name, _sources_at_ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
         for place, name in enumerate(names)
     ]
 
 
-def _ends(trace: Any, tables: Tables, most: frozenset[str]) -> frozenset[str]:
+def _sources_at_ends(trace: Any, tables: Tables, most: frozenset[str]) -> frozenset[str]:
     """The columns of tables at which a trace ends, and `most` if it ends elsewhere."""
-    found: set[str] = set()
+    sources: set[str] = set()
     for node in trace.walk():
         # The name of an end is the SQL of its column.
         table, _, name = node.name.replace('"', "").partition(".")
         if table == PERHAPS:
-            found |= {name} if tables.unknown else set()
+            sources |= {name} if tables.unknown else set()
         elif isinstance(node.source, exp.Table):
-            found |= tables.columns.get(node.source.name, {}).get(name, most)
+            sources |= tables.columns.get(node.source.name, {}).get(name, most)
         elif not isinstance(node.expression, (exp.Alias, exp.Identifier)) or (
             # sqlglot does not know the tables within a LATERAL query.
             isinstance(node.source, exp.UDTF) and node.source.find(exp.From)
         ):
-            found |= most
-    return frozenset(found)
+            sources |= most
+    return frozenset(sources)
 
 
 def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, by_name: bool) -> _Columns:
@@ -139,15 +143,15 @@ def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, 
     counts = Counter(name for name, _ in columns)
     repeated = {stem(name) for name, count in counts.items() if count > 1}
     unnamed = [read for name, read in columns if name.startswith(UNNAMED)]
-    by_own_name, found = dict(columns), _Columns()
+    by_own_name, matched = dict(columns), _Columns()
     for name, (there, read) in pairs:
         if (
             stem(name) not in repeated
             and name.lower() in by_own_name
             and (there == name.lower() or not unnamed)
         ):
-            found.append((name, by_own_name[name.lower()]))
+            matched.append((name, by_own_name[name.lower()]))
         else:
-            alike = [each for other, each in columns if stem(other) == stem(name)] + unnamed
-            found.append((name, read.union(*alike) if alike else most))
-    return found
+            alike = [sources for other, sources in columns if stem(other) == stem(name)] + unnamed
+            matched.append((name, read.union(*alike) if alike else most))
+    return matched

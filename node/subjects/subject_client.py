@@ -36,8 +36,8 @@ def send_index(
     Raises:
         NodeError: the node does not keep it.
     """
-    given = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
-    index = index_of(subjects, given.salt, bytes.fromhex(given.key), secrets.token_hex(16) * salted)
+    answer = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
+    index = index_of(subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted)
     digest = hashlib.sha256(index).hexdigest()
     for offset in range(0, len(index), PART_BYTES):
         part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])

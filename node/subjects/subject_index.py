@@ -93,15 +93,15 @@ def plain_spelling(text: str) -> str:
     if not text.isascii():
         # Through capitals, because the Turkish letter without a dot has no other way to `i`.
         text = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", text).upper().casefold())
-        seen = (each for each in text if unicodedata.category(each) != "Cf")
-        text = "".join(str(unicodedata.decimal(each, each)) for each in seen)
+        seen = (char for char in text if unicodedata.category(char) != "Cf")
+        text = "".join(str(unicodedata.decimal(char, char)) for char in seen)
         text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
     text = " ".join(text.lower().split())
     if grouped := _GROUPED.fullmatch(text):
         text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
     if not text.isalnum() and _NUMBER.fullmatch(text):
         text = subject_text(Decimal(text.replace(",", "."))) or text
-    return str(UUID(found[1])) if (found := _UUID.fullmatch(text)) else text
+    return str(UUID(uuid[1])) if (uuid := _UUID.fullmatch(text)) else text
 
 
 def keyed(key: bytes, text: str) -> bytes:
@@ -134,5 +134,5 @@ def heading_of(begins: bytes) -> Heading | None:
 def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
     """Whether an index has a subject, by a binary search."""
     places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), keyed(key, text)
-    found = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
-    return any(index[at : at + HASH_BYTES] == wanted for at in places[found : found + 1])
+    first = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
+    return any(index[at : at + HASH_BYTES] == wanted for at in places[first : first + 1])

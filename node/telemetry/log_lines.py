@@ -107,27 +107,27 @@ def _key(record: logging.LogRecord) -> tuple[str, str]:
 
     For a line of a library, the event is the message without the values that are filled in.
     """
-    said: Any = record.msg
-    if isinstance(said, Mapping):
-        fields = cast("Mapping[str, Any]", said)
+    message: Any = record.msg
+    if isinstance(message, Mapping):
+        fields = cast("Mapping[str, Any]", message)
         event, about = fields.get("event"), next((fields[f] for f in PEER_FIELDS if fields.get(f)), "")
     else:
-        event, about = said, next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
+        event, about = message, next((v for f in PEER_FIELDS if (v := getattr(record, f, ""))), "")
     return f"{record.name} {event}"[:200], str(about)[:200]
 
 
 def _say_dropped(record: logging.LogRecord, count: int) -> None:
-    said: Any = record.msg
-    if isinstance(said, dict):
-        record.msg = {**cast("dict[str, Any]", said), "dropped": count}
+    message: Any = record.msg
+    if isinstance(message, dict):
+        record.msg = {**cast("dict[str, Any]", message), "dropped": count}
     else:
         record.dropped = count
 
 
 def lines_dropped() -> int:
     """Return how many lines this process has dropped. A process has one log, whatever runs in it."""
-    filters = (each for handler in logging.getLogger().handlers for each in handler.filters)
-    return sum(each.dropped for each in filters if isinstance(each, LineBound))
+    filters = (bound for handler in logging.getLogger().handlers for bound in handler.filters)
+    return sum(bound.dropped for bound in filters if isinstance(bound, LineBound))
 
 
 class RotatedFile(WatchedFileHandler):
@@ -203,10 +203,10 @@ def bounded(_: Any, __: str, fields: EventDict) -> EventDict:
 
 def _short(value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return [_short(each) for each in cast("list[Any]", value)[:32]]
+        return [_short(inner) for inner in cast("list[Any]", value)[:32]]
     if isinstance(value, Mapping):
         pairs = list(cast("dict[Any, Any]", value).items())[:32]
-        return {str(name)[:100]: _short(each) for name, each in pairs}
+        return {str(name)[:100]: _short(inner) for name, inner in pairs}
     if isinstance(value, bool | int | float):
         return value
     text = str(value)
@@ -237,7 +237,7 @@ def _as_words(fields: Mapping[str, Any]) -> str:
     shown = sorted(fields.keys() - {*_FIRST, "exception", "logger"})
     head = f"{str(fields.get('at', ''))[:19]} {fields.get('level', ''):<8}{visible(str(fields.get('event', '')))}"
     line = " ".join([head, *(f"{visible(name)}={_word(fields[name])}" for name in shown)])
-    return "\n".join([line, *(f"    {visible(each)}" for each in trace.splitlines())])
+    return "\n".join([line, *(f"    {visible(trace_line)}" for trace_line in trace.splitlines())])
 
 
 def _fitting(fields: EventDict, write: Callable[[Mapping[str, Any]], str]) -> str:
@@ -254,9 +254,9 @@ def _fitting(fields: EventDict, write: Callable[[Mapping[str, Any]], str]) -> st
     longest = sorted(sizes, key=lambda name: (-sizes[name], name))
 
     def written() -> str:
-        said = [str(name)[:40] for name in left_out[:LEFT_OUT_MAX]]
-        more = len(left_out) - len(said)
-        return write({**kept, "left_out": [*said, f"and {more} more"] if more else said})
+        names = [str(name)[:40] for name in left_out[:LEFT_OUT_MAX]]
+        more = len(left_out) - len(names)
+        return write({**kept, "left_out": [*names, f"and {more} more"] if more else names})
 
     def leave_out(names: list[str]) -> bool:
         excess = _bytes_of(written()) - LINE_BYTES_MAX

@@ -277,6 +277,6 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
     ),
 }
 """The metrics, by the heading under which the manual lists them."""
-METRICS: Final[Mapping[str, Metric]] = {each.name: each for group in GROUPS.values() for each in group}
+METRICS: Final[Mapping[str, Metric]] = {metric.name: metric for group in GROUPS.values() for metric in group}
 PROCESS_METRICS: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_open_fds")
 """Some of the metrics that the library of Prometheus adds on Linux."""

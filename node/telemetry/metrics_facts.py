@@ -111,7 +111,7 @@ class Facts:
         async with self._turn:
             if time.monotonic() - self._read_at >= FRESH_S:
                 waiting = self._queue()
-                self._set(await self._service.call(partial(_of_all, self._service)), waiting)
+                self._set(await self._service.call(partial(_node_standing, self._service)), waiting)
                 self._text = await trio.to_thread.run_sync(generate_latest, self._metrics.registry)
                 self._read_at = time.monotonic()
             return self._text
@@ -120,11 +120,11 @@ class Facts:
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)
         metrics.store_bytes.set(sum(map(_size, self._stores())))
-        free, whole = _room(next(iter(self._stores()), None))
+        free, whole = _disk_space(next(iter(self._stores()), None))
         metrics.disk_free.set(free)
         metrics.disk.set(whole)
         metrics.peers_known.set(self._known())
-        metrics.peers_connected.set(sum(len(each.connected_nodes()) for each in self._service.all()))
+        metrics.peers_connected.set(sum(len(service.connected_nodes()) for service in self._service.all()))
         metrics.members.set({name: float(is_up) for name, is_up in standing.members.items()})
         metrics.members_read.set({name: float(at) for name, at in standing.read_at.items()})
         metrics.quorum_reachable.set(standing.has_quorum)
@@ -157,7 +157,7 @@ def _size(store: Path) -> int:
     return sum(file.stat().st_size for file in files if file.exists())
 
 
-def _room(store: Path | None) -> tuple[int, int]:
+def _disk_space(store: Path | None) -> tuple[int, int]:
     """Return the free bytes on the store's disk for this user, and the disk's size. Both are 0 if it cannot be read."""
     if store is None:
         return 0, 0
@@ -169,30 +169,30 @@ def _room(store: Path | None) -> tuple[int, int]:
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
-def _of_all(service: Service) -> _Standing:
+def _node_standing(service: Service) -> _Standing:
     """The state of a node over its coalitions: the sum of what is counted, and otherwise the worst value."""
-    some = [_standing(service.of(core)) for core in service.core.coalitions.present()]
+    parts = [_standing(service.of(core)) for core in service.core.coalitions.present()]
     return _Standing(
-        members=_least(each.members for each in some),
-        read_at=_least(each.read_at for each in some),
-        has_quorum=all(each.has_quorum for each in some) and not service.core.coalitions.out,
-        epoch=sum(each.epoch for each in some),
-        voting=all(each.voting for each in some),
-        complete=all(each.complete for each in some),
-        accused=sum(each.accused for each in some),
-        wrong=sum((Counter(each.wrong) for each in some), Counter[str]()),
-        waiting=sum((Counter(each.waiting) for each in some), Counter[str]()),
-        needs=sum((Counter(each.needs) for each in some), Counter[str]()),
-        oldest_s=max(each.oldest_s for each in some),
-        certificate_expires=min(each.certificate_expires for each in some),
-        credential_expires=_least(each.credential_expires for each in some),
-        logs={name: log for each in some for name, log in each.logs.items()},
+        members=_least(part.members for part in parts),
+        read_at=_least(part.read_at for part in parts),
+        has_quorum=all(part.has_quorum for part in parts) and not service.core.coalitions.out,
+        epoch=sum(part.epoch for part in parts),
+        voting=all(part.voting for part in parts),
+        complete=all(part.complete for part in parts),
+        accused=sum(part.accused for part in parts),
+        wrong=sum((Counter(part.wrong) for part in parts), Counter[str]()),
+        waiting=sum((Counter(part.waiting) for part in parts), Counter[str]()),
+        needs=sum((Counter(part.needs) for part in parts), Counter[str]()),
+        oldest_s=max(part.oldest_s for part in parts),
+        certificate_expires=min(part.certificate_expires for part in parts),
+        credential_expires=_least(part.credential_expires for part in parts),
+        logs={name: log for part in parts for name, log in part.logs.items()},
     )
 
 
 def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
     """The smallest value of each key."""
-    return dict(sorted((item for each in values for item in each.items()), reverse=True))
+    return dict(sorted((pair for by_key in values for pair in by_key.items()), reverse=True))
 
 
 def _standing(service: Service) -> _Standing:
@@ -201,7 +201,7 @@ def _standing(service: Service) -> _Standing:
     reachable = service.connected() | {own}
     met = dict.fromkeys(service.connected_nodes(), PeerConnection(connected=True, since=now))
     open_ones = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
-    is_unique = all(each.name != core.name for each in core.coalitions.beside(core))
+    is_unique = all(other.name != core.name for other in core.coalitions.beside(core))
     return _Standing(
         members={name: name in reachable for name in epoch.members},
         read_at={name: service.read_to_end.get(name, 0) for name in epoch.members if name != own},
@@ -210,7 +210,7 @@ def _standing(service: Service) -> _Standing:
         voting=core.voter.votes(now) and not core.is_set_back,
         complete=core.holdings.governance() is not None,
         accused=len(proofs_held(core)),
-        wrong=dict(Counter(each.state for each in own_wrong(core) if each.newest)),
+        wrong=dict(Counter(version.state for version in own_wrong(core) if version.newest)),
         waiting=dict(Counter(tracked.standing for tracked in open_ones)),
         needs=_needs(open_ones),
         oldest_s=max((now - since for since in _waits_since(core, open_ones)), default=0),

@@ -53,12 +53,12 @@ class Readiness:
             raise ConfigError(
                 f"{SOCKET} is neither a path nor an abstract name of at most {PATH_BYTES_MAX} bytes"
             )
-        said = environment.get(WATCHDOG, "")
-        if not said or not address:
+        timeout = environment.get(WATCHDOG, "")
+        if not timeout or not address:
             return cls(address)
-        if not said.isascii() or not said.isdecimal() or len(said) > len("86400000000"):
+        if not timeout.isascii() or not timeout.isdecimal() or len(timeout) > len("86400000000"):
             raise ConfigError(f"{WATCHDOG} is no number of microseconds up to a day")
-        seconds = int(said) / 1e6
+        seconds = int(timeout) / 1e6
         if not WATCHDOG_S_MIN <= seconds <= WATCHDOG_S_MAX:
             raise ConfigError(f"{WATCHDOG} is not between {WATCHDOG_S_MIN} s and a day")
         return cls(address, seconds)
@@ -91,9 +91,9 @@ class Readiness:
             return
         name = f"\0{self._address[1:]}" if self._address[0] == "@" else self._address
         try:
-            with contextlib.closing(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)) as road:
+            with contextlib.closing(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)) as sender:
                 # A manager that does not read must not hold up the event loop.
-                road.setblocking(False)
-                road.sendto(text.encode(), name)
+                sender.setblocking(False)
+                sender.sendto(text.encode(), name)
         except OSError as exc:
             log.warning("manager_not_told", detail=exc.strerror or "")

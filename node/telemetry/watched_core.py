@@ -119,16 +119,16 @@ class WatchedCore(CoalitionCore):
         )
 
     def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
-        said = super().judge(event)
-        match said:
+        answer = super().judge(event)
+        match answer:
             case SignedRecord():
-                mode = mode_of_vote(said)
+                mode = mode_of_vote(answer)
                 self.metrics.votes.add(mode)
-                log.debug("voted", ask=event.ask.id.hex(), vote=said.id.hex(), mode=mode)
+                log.debug("voted", ask=event.ask.id.hex(), vote=answer.id.hex(), mode=mode)
             case DeclineFrame(code=code) | ProblemFrame(code=code):
                 self.metrics.declined.add(code)
                 log.info("ask_declined", peer=event.source, ask=event.ask.id.hex(), code=code)
-        return said
+        return answer
 
     def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
         admission = super()._admission(offered, source)

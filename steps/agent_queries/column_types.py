@@ -114,22 +114,22 @@ class ColumnTypes:
 
     def written(self, kept: Any) -> Batches:
         """The permitted part of a table, in types that Parquet keeps."""
-        given = kept if isinstance(kept, Batches) else Batches(kept.schema, iter([kept]))
-        self._names.update(given.schema.names)
+        batches = kept if isinstance(kept, Batches) else Batches(kept.schema, iter([kept]))
+        self._names.update(batches.schema.names)
         names: list[str] = []
-        for field in given.schema:
+        for field in batches.schema:
             leaves = leaf_types(field.type)
             marks = [self._marks.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))]
-            if lost := max(map(_lost, leaves, marks)):
+            if lost := max(map(_lost_type, leaves, marks)):
                 self._refused[field.name] = f"its type is {lost}: cast it in the asset"
             if lost or any(marks) or nesting_of(field.type) or not _is_kept(field.type):
                 names.append(field.name)
             elif not pa.types.is_null(field.type):
                 self._seen[field.name].setdefault(("",), field.type)
         if not names:
-            return given
-        tables = (self._written(table, names) for table in given.tables)
-        return Batches(self._written(_empty(given.schema), names).schema, tables)
+            return batches
+        tables = (self._written(table, names) for table in batches.tables)
+        return Batches(self._written(_empty(batches.schema), names).schema, tables)
 
     @shows_no_value
     def _written(self, table: Table, names: Sequence[str]) -> Table:
@@ -137,12 +137,12 @@ class ColumnTypes:
             column = table.column(name)
             casts = [""] * len(leaf_types(column.type))
             if name in self._refused:
-                found = pa.nulls(len(column))
+                values = pa.nulls(len(column))
             else:
-                found = _column(name, column, functools.partial(self._carried, name, casts))
+                values = _column(name, column, functools.partial(self._carried, name, casts))
                 if column.null_count < len(column):
                     self._seen[name].setdefault(tuple(casts), column.type)
-            table = table.set_column(table.column_names.index(name), name, found)
+            table = table.set_column(table.column_names.index(name), name, values)
         return table
 
     def _carried(self, name: str, casts: list[str], array: Any, number: int) -> Any:
@@ -160,7 +160,7 @@ class ColumnTypes:
         if pa.types.is_duration(kind) or pa.types.is_interval(kind):
             casts[number] = _INTERVAL
             return _duration_texts(array, has_days=self._has_days)
-        if _fits(array, mark):
+        if _fits_mark(array, mark):
             casts[number] = mark
         elif mark == "UHUGEINT" and pa.types.is_decimal(kind):
             self._refused[name] = "its type is UHUGEINT: cast it in the asset"
@@ -183,9 +183,9 @@ class ColumnTypes:
         for name in sorted(self._names):
             cast = "" if name in self._refused else self._cast(name)
             if name in self._refused:
-                said = f"the column {name!r} cannot be queried: {self._refused[name]}, or leave it out of the query"
-                cast = f"error({literal(said)})::VARCHAR"
-            if cast and sum(name.lower() == each.lower() for each in self._names) > 1:
+                problem = f"the column {name!r} cannot be queried: {self._refused[name]}, or leave it out of the query"
+                cast = f"error({literal(problem)})::VARCHAR"
+            if cast and sum(name.lower() == other.lower() for other in self._names) > 1:
                 message = f"the name of the column {name!r} differs from another only in capitals: rename it"
                 raise unwritable("columns_not_named", message)
             replaced += [f"{cast} AS {quoted(name)}"] if cast else []
@@ -212,7 +212,7 @@ class ColumnTypes:
         """The type of a leaf with categories. It names only those that served rows have."""
         leaf = name.casefold(), number
         served = self._served[leaf]
-        if len(served) > CATEGORIES_MAX or any("\0" in each for each in served):
+        if len(served) > CATEGORIES_MAX or any("\0" in category for category in served):
             why = (
                 f"it has more than {CATEGORIES_MAX} ordered categories, or one with a zero byte: make it text"
             )
@@ -233,8 +233,8 @@ def result_in(result: ParquetTable) -> Any:
 
     Sums are whole numbers, intervals are durations, and an ENUM has ordered categories, if all values allow it.
     """
-    said, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES.encode()].decode()))
-    marks: Marks = marks_in({MARKS: json.dumps(said).encode()})
+    stored, categories = json.loads(bytes.fromhex(result.schema.metadata[RESULT_TYPES.encode()].decode()))
+    marks: Marks = marks_in({MARKS: json.dumps(stored).encode()})
     wide: set[_Leaf] = set()
     used: dict[_Leaf, set[str]] = defaultdict(set)
 
@@ -242,7 +242,7 @@ def result_in(result: ParquetTable) -> Any:
         mark = marks[name][number]
         if mark == ENUM:
             used[name, number].update(pc.unique(array).drop_null().to_pylist())
-        elif (mark in WHOLE and not _are_small(array)) or (
+        elif (mark in WHOLE and not _fit_int64(array)) or (
             mark == _INTERVAL and pc.any(pc.match_substring_regex(array, "year|mon")).as_py()
         ):
             wide.add((name, number))
@@ -253,11 +253,11 @@ def result_in(result: ParquetTable) -> Any:
         if mark == ENUM:
             # A category that no row has would carry a value of another row into the version.
             values = pa.array(
-                [each for each in categories[name][number] if each in used[name, number]], pa.string()
+                [label for label in categories[name][number] if label in used[name, number]], pa.string()
             )
             return pa.DictionaryArray.from_arrays(pc.index_in(array, value_set=values), values, ordered=True)
         if mark == _INTERVAL:
-            return _asked("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
+            return _evaluated("epoch_us(x::INTERVAL)", array).cast(pa.duration("us"))
         return array.cast(pa.int64()) if mark in WHOLE else array
 
     names = list(marks)
@@ -270,7 +270,7 @@ def result_in(result: ParquetTable) -> Any:
 
 def _reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
     """The rows of a file as a reader, changed batch by batch."""
-    batches = (each for batch in reader_of(table) for each in change(pa.table(batch)).to_batches())
+    batches = (part for batch in reader_of(table) for part in change(pa.table(batch)).to_batches())
     return pa.RecordBatchReader.from_batches(change(_empty(table.schema)).schema, batches)
 
 
@@ -315,7 +315,7 @@ def _is_kept(kind: Any) -> bool:
     return not any(is_one(kind) for is_one in others)
 
 
-def _lost(kind: Any, mark: str) -> str:
+def _lost_type(kind: Any, mark: str) -> str:
     """The name of the type of a leaf whose values cannot arrive; empty if they can."""
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if mark in OPAQUE or (mark in AS_TEXT and (pa.types.is_binary(kind) or pa.types.is_time(kind))):
@@ -331,14 +331,14 @@ def _labels(array: Any) -> Any:
     encoded = pc.dictionary_encode(array.storage) if pa.types.is_primitive(array.type.storage_type) else None
     distinct = array if encoded is None else array.type.wrap_array(encoded.dictionary)
     values = distinct.to_pandas() if array.type.extension_name.startswith("pandas.") else distinct.to_pylist()
-    texts = pa.array([None if pd.isna(each) else str(each) for each in values], pa.string())
+    texts = pa.array([None if pd.isna(value) else str(value) for value in values], pa.string())
     return texts if encoded is None else texts.take(encoded.indices)
 
 
 def _duration_texts(array: Any, *, has_days: bool) -> Any:
     """Durations or intervals as DuckDB reads them. Like DuckDB, this leaves out nanoseconds."""
     if pa.types.is_interval(array.type):
-        return _asked("x::VARCHAR", array).cast(pa.string())
+        return _evaluated("x::VARCHAR", array).cast(pa.string())
     micros = array.cast(pa.duration("us"), safe=array.type.unit != "ns").cast(pa.int64())
     days = pc.divide(micros, _DAY_US) if has_days else pc.multiply(micros, 0)
     rest = pc.subtract(micros, pc.multiply(days, _DAY_US))
@@ -347,7 +347,7 @@ def _duration_texts(array: Any, *, has_days: bool) -> Any:
     )
 
 
-def _fits(array: Any, mark: str) -> bool:
+def _fits_mark(array: Any, mark: str) -> bool:
     """Whether values are the same in the type of a mark. A step or a permit may have replaced them since."""
     kind = array.type
     if mark in WHOLE:
@@ -355,11 +355,11 @@ def _fits(array: Any, mark: str) -> bool:
         return bool(is_whole and (mark == "HUGEINT" or (pc.min(array).as_py() or 0) >= 0))
     if mark not in AS_TEXT or not _is_text(kind):
         return False
-    same = _asked(f"TRY_CAST(x AS {mark})::VARCHAR IS NOT DISTINCT FROM x", array)
+    same = _evaluated(f"TRY_CAST(x AS {mark})::VARCHAR IS NOT DISTINCT FROM x", array)
     return bool(pc.all(same, min_count=0).as_py())
 
 
-def _are_small(array: Any) -> bool:
+def _fit_int64(array: Any) -> bool:
     try:
         array.cast(pa.int64())
     except pa.ArrowInvalid:
@@ -371,23 +371,23 @@ def _one_order(orders: Iterable[Sequence[str]], served: set[str]) -> list[str] |
     """The one order of some categories that fits all of these orders; None if there is none, or several."""
     sorter = graphlib.TopologicalSorter[str](dict.fromkeys(served, ()))
     for order in orders:
-        for before, after in pairwise(each for each in order if each in served):
+        for before, after in pairwise(category for category in order if category in served):
             sorter.add(after, before)
-    found: list[str] = []
+    merged: list[str] = []
     try:
         sorter.prepare()
     except graphlib.CycleError:
         return None
     while len(ready := sorter.get_ready()) == 1:
-        found += ready
+        merged += ready
         sorter.done(*ready)
-    return None if ready else found
+    return None if ready else merged
 
 
 def _sql_type(kind: Any, casts: Sequence[str], numbers: Iterator[int]) -> str:
     """A type of Arrow in SQL, with these types for its leaves. A leaf without one has the type that DuckDB gives it."""
     if nesting := nesting_of(kind):
-        inner = [(each.name, _sql_type(each.type, casts, numbers)) for each in inner_fields(kind)]
+        inner = [(field.name, _sql_type(field.type, casts, numbers)) for field in inner_fields(kind)]
         return nested_type(nesting, inner, kind.list_size if nesting == "array" else None)
     if cast := casts[next(numbers)]:
         return cast
@@ -398,7 +398,7 @@ def _sql_type(kind: Any, casts: Sequence[str], numbers: Iterator[int]) -> str:
     return str(_database().from_arrow(pa.table({"x": pa.nulls(0, kind)})).types[0])
 
 
-def _asked(expression: str, array: Any) -> Any:
+def _evaluated(expression: str, array: Any) -> Any:
     """The values of an expression of SQL about the column `x`."""
     return (
         pa.table(_database().from_arrow(pa.table({"x": array})).select(expression)).column(0).combine_chunks()

@@ -96,7 +96,7 @@ def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> li
 
 
 def _call(function: Any, *values: int | bytes) -> int:
-    return int(function(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in values)))
+    return int(function(*(value if isinstance(value, bytes) else ctypes.c_long(value) for value in values)))
 
 
 def _landlock(libc: Any, readable: Path, writable: Path) -> bool:
@@ -123,7 +123,7 @@ def _landlock(libc: Any, readable: Path, writable: Path) -> bool:
 
 def _seccomp(libc: Any) -> bool:
     column, machine, clone, fcntl = _MACHINES[platform.machine()]
-    numbers = [int(each) for each in _SYSTEM_CALLS.split()[column::3] if each != "-"]
+    numbers = [int(word) for word in _SYSTEM_CALLS.split()[column::3] if word != "-"]
     load, if_equal, if_bits, answer = 0x20, 0x15, 0x45, 0x06
     allow, absent, kill = (
         (answer, 0, 0, 0x7FFF0000),
@@ -138,5 +138,5 @@ def _seccomp(libc: Any) -> bool:
     program += [(if_equal, 0, 4, clone), first, (if_bits, 0, 1, 0x10000), allow, absent]
     # Only the commands 0 to 7 of `fcntl`, for flags and locks. Later ones can have signals sent to other processes.
     program += [(if_equal, 0, 3, fcntl), second, (if_bits, 1, 0, 0xFFFFFFF8), allow, absent]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *each) for each in program))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *line) for line in program))
     return _call(libc.prctl, _SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0) == 0

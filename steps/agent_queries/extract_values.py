@@ -70,7 +70,7 @@ class ExtractTable:
         for name in self.files:
             with pq.ParquetFile(name) as file:
                 if column in file.schema_arrow.names:
-                    yield from (pa.table(each) for each in file.iter_batches(columns=[column]))
+                    yield from (pa.table(batch) for batch in file.iter_batches(columns=[column]))
 
 
 def _values(permitted: PermittedOutput) -> PermitValues:
@@ -92,9 +92,9 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
         if not done:
             left.append(term)
         elif f"class={term.parameters.get('class')}" not in done:
-            others = (each for each in columns if any_case(each) not in done)
+            others = (column for column in columns if any_case(column) not in done)
             parameters = for_columns(term.parameters, others) if columns else [term.parameters]
-            left += (replace(term, parameters=each) for each in parameters)
+            left += (replace(term, parameters=part) for part in parameters)
     return left
 
 
@@ -110,32 +110,32 @@ def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> 
     }
     table = ExtractTable(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
     changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
-    kinds = {any_case(each.column): str(each.amount) for each in changes if each.code == PSEUDONYM}
-    earlier = [replace(each, lists=()) for each in values.replaced() if each.code == PSEUDONYM]
-    found, keys = set[Replaced](), set[str]()
+    kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
+    earlier = [replace(note, lists=()) for note in values.replaced() if note.code == PSEUDONYM]
+    pseudonyms, keys = set[Replaced](), set[str]()
     for column in _with_pseudonyms(files) if kinds or earlier else ():
         before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
-        own = [each for each in before if each.column == column]
-        is_kept = bool(own) and all(each.stays and each.kind == kind for each in own)
+        own = [note for note in before if note.column == column]
+        is_kept = bool(own) and all(note.stays and note.kind == kind for note in own)
         if kind in values.keys and not is_kept and not table.by_agent:
             key = key_id(values.keys[kind]).hex()
-            found |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
+            pseudonyms |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
             keys.add(f"{kind}:{key}")
         else:
             is_one = all(one.joins(other) for one, other in combinations(before, 2))
-            found.update(replace(each, column=column if own or is_one else "") for each in before)
-    return replace(table, pseudonyms=frozenset(found), keys=frozenset(keys))
+            pseudonyms.update(replace(note, column=column if own or is_one else "") for note in before)
+    return replace(table, pseudonyms=frozenset(pseudonyms), keys=frozenset(keys))
 
 
 def _with_pseudonyms(files: Iterable[str]) -> set[str]:
     """The columns of some files that have pseudonyms, in lower case."""
-    found: set[str] = set()
+    columns: set[str] = set()
     for name in files:
         with pq.ParquetFile(name) as file:
             for batch in file.iter_batches():
-                new = (each for each in batch.schema.names if any_case(each) not in found)
-                found.update([any_case(each) for each in new if has_pseudonyms(batch.column(each))])
-    return found
+                new = (column for column in batch.schema.names if any_case(column) not in columns)
+                columns.update([any_case(column) for column in new if has_pseudonyms(batch.column(column))])
+    return columns
 
 
 def compared(tables: Iterable[ExtractTable]) -> str:
@@ -144,7 +144,7 @@ def compared(tables: Iterable[ExtractTable]) -> str:
     Raises:
         UnwritableError: `pseudonyms_differ`: they should have one key.
     """
-    refusal, warning = keys_compared([each for table in tables for each in table.pseudonyms])
+    refusal, warning = keys_compared([note for table in tables for note in table.pseudonyms])
     if refusal:
         raise unwritable(KEYS_DIFFER, refusal)
     return warning and f"{warning}."
@@ -176,22 +176,22 @@ class Result:
         others = [name for name in permitted.allowed(self.sources) if name not in replaced]
         for change in changes:
             name = any_case(change.column)
-            read = {any_case(each) for each in self._sources_of(name)}
+            read = {any_case(source) for source in self._sources_of(name)}
             hidden = {name} if name in read else {name, *read}
             for other in others:
                 for source in self.sources[other]:
                     if any_case(source) in hidden and not self._is_replaced(replace(change, column=source)):
-                        said = (
+                        problem = (
                             f"the permit asks for {change.code} of the column {change.column!r}, and the column"
                             f" {other!r} is made from {source!r} and would keep its values: leave {other!r} out"
                         )
-                        raise unwritable("obligation_column_invalid", said, column=other)
+                        raise unwritable("obligation_column_invalid", problem, column=other)
 
     def _sources_of(self, column: str) -> list[str]:
-        return [each for name in named(self.sources, column) for each in self.sources[name]]
+        return [source for name in named(self.sources, column) for source in self.sources[name]]
 
     def _is_replaced(self, change: Change) -> bool:
-        batches = (each for table in self.tables for each in table.batches(change.column))
+        batches = (batch for table in self.tables for batch in table.batches(change.column))
         return all(meets(batch.column(0), change, PermitValues()) for batch in batches)
 
     def held(self, file: str, permitted: PermittedOutput) -> tuple[PermittedOutput, list[str], bool]:
@@ -200,9 +200,9 @@ class Result:
         Raises:
             UnwritableError: a pseudonym or a list would be applied to values that are not those of a table.
         """
-        earlier = Earlier(sorted(each for table in self.tables for each in table.pseudonyms))
+        earlier = Earlier(sorted(note for table in self.tables for note in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
-        met = lists_met([({any_case(name) for name in each.columns}, each.lists) for each in self.tables])
+        met = lists_met([({any_case(name) for name in table.columns}, table.lists) for table in self.tables])
         result = ExtractTable(
             [file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True
         )
@@ -219,7 +219,7 @@ class Result:
             if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
                 texts = _texts(result, change)
                 if any(map(is_pseudonym, texts)) and stays(change, values):
-                    texts = {each for each in texts if not is_pseudonym(each)}
+                    texts = {text for text in texts if not is_pseudonym(text)}
                 computed.update([key_id(values.keys[str(change.amount)]).hex()] if texts else ())
                 self._require_read(change, texts, of_agents=False)
         carried = (
@@ -235,9 +235,9 @@ class Result:
         Args:
             of_agents: whether tables count whose values an agent has chosen.
         """
-        tables = [each for each in self.tables if of_agents or not each.by_agent]
+        tables = [table for table in self.tables if of_agents or not table.by_agent]
         for source in self._sources_of(change.column):
-            for batch in (each for table in tables for each in table.batches(source)) if texts else ():
+            for batch in (rows for table in tables for rows in table.batches(source)) if texts else ():
                 with suppress(UnwritableError):
                     texts -= texts_in(batch.column(0), change)
         if texts:

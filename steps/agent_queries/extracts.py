@@ -97,7 +97,7 @@ def fill(
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
         types = ColumnTypes(output.permitted)
         values: Iterator[object] = (
-            types.taken(read_partition(extract, course, table, each, sources)) for each in table.partitions
+            types.taken(read_partition(extract, course, table, key, sources)) for key in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
             # Groups of rows reach across partitions.
@@ -153,12 +153,12 @@ def read_partition(
         if value is not None:
             extract.reads.append(asked[-1])
             return value
-    said = "; ".join(dict.fromkeys(problems)) or "no path of `data` under [agents] in node.toml has it"
-    raise UnreadError(assets_as_written(table.asset), said)
+    detail = "; ".join(dict.fromkeys(problems)) or "no path of `data` under [agents] in node.toml has it"
+    raise UnreadError(assets_as_written(table.asset), detail)
 
 
 def joined(values: Iterator[object]) -> object:
-    tables = [each.whole() if isinstance(each, ParquetTable) else arrow_table(each) for each in values]
+    tables = [part.whole() if isinstance(part, ParquetTable) else arrow_table(part) for part in values]
     try:
         return in_one(tables)
     except pa.ArrowException:
@@ -193,9 +193,9 @@ def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermFor
             for part in _within(term, value.schema.names)
         ),
     ]
-    same = [(each.code, each.parameters) for each in met if each.code not in LISTS]
-    if all(each.code in REPLACEMENTS or (each.code, each.parameters) in same for each in left):
-        left = [each for each in left if "distinct" not in each.parameters]
+    same = [(term.code, term.parameters) for term in met if term.code not in LISTS]
+    if all(term.code in REPLACEMENTS or (term.code, term.parameters) in same for term in left):
+        left = [term for term in left if "distinct" not in term.parameters]
     return restricted(value, replace(permitted, obligations=left)).table
 
 
@@ -225,11 +225,11 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
         ComityError: the permit rests on other versions than the extract, a column would keep values that it replaces,
             or the work may not begin.
     """
-    wanted = {each.asset for each in permit.form.inputs}
+    wanted = {source.asset for source in permit.form.inputs}
     sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}
     result = Result([table for asset, table in extract.served.items() if asset in wanted], sources)
     result.require_no_copies(permit.answer.outputs[0])
-    for read in (each for each in extract.reads if each.asset in wanted):
+    for read in (read for read in extract.reads if read.asset in wanted):
         answer = client.read(replace(read, intent=permit.answer.intent))
         if not answer.admitted:
             raise UnreadError(assets_as_written(read.asset), listed(answer.causes))

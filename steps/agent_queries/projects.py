@@ -31,7 +31,7 @@ class Project:
     """The definitions in a Python file. Python cannot load them twice, so a change needs another runner."""
 
     def __init__(self, file: Path) -> None:
-        roots = (each for each in file.parents if any((each / name).exists() for name in _ROOT_FILES))
+        roots = (folder for folder in file.parents if any((folder / name).exists() for name in _ROOT_FILES))
         self._file, self._root = file, next(roots, file.parent)
         self._loaded: ProjectSource | None = None
         self._files: dict[Path, tuple[int, int] | None] = {}
@@ -66,7 +66,7 @@ class Project:
         names = (getattr(sys.modules[name], "__dict__", {}).get("__file__") for name in modules)
         code = {self._file, *(Path(n) for n in names if isinstance(n, str) and not n.startswith(installed))}
         yield from (*code, self._root / ".env")
-        for folder in {self._root, *(each.parent for each in code)}:
+        for folder in {self._root, *(file.parent for file in code)}:
             yield from (path for pattern in _SETTINGS for path in folder.glob(pattern))
 
 
@@ -76,7 +76,7 @@ def _states(files: Iterable[Path]) -> dict[Path, tuple[int, int] | None]:
 
 def _state(path: Path) -> tuple[int, int] | None:
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError:
         return None
-    return found.st_ctime_ns, found.st_size
+    return status.st_ctime_ns, status.st_size

@@ -61,12 +61,12 @@ class _Table:
 
     def cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
         """Some columns of the rows at some places, as texts."""
-        found, first, batches = dict[int, list[str | None]](), 0, self.batches(names[:COLUMNS_SHOWN])
-        while len(found) < len(places) and (batch := next(batches, None)) is not None:
-            for place in (each for each in places if first <= each < first + len(batch)):
-                found[place] = [_cut(_text(batch[name][place - first])) for name in names[:COLUMNS_SHOWN]]
+        rows, first, batches = dict[int, list[str | None]](), 0, self.batches(names[:COLUMNS_SHOWN])
+        while len(rows) < len(places) and (batch := next(batches, None)) is not None:
+            for place in (at for at in places if first <= at < first + len(batch)):
+                rows[place] = [_cut(_text(batch[name][place - first])) for name in names[:COLUMNS_SHOWN]]
             first += len(batch)
-        return [found[place] for place in places if place in found]
+        return [rows[place] for place in places if place in rows]
 
 
 def looked(job: Look, settings: RunnerSettings) -> Done:
@@ -191,7 +191,7 @@ class _Look:
 
     def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
-        found, rows = [np.zeros(0, np.uint64)], 0
+        parts, rows = [np.zeros(0, np.uint64)], 0
         for batch in table.batches(names):
             if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
                 raise _BoundError("`memory_mb`")
@@ -201,8 +201,8 @@ class _Look:
                 batch = with_persons(batch.select(names), [CountObligation(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
             hashes = map(_hashed, columns, map(self._keys.__getitem__, names))
-            found.append(sum(hashes, np.zeros(len(batch), np.uint64)))
-        return np.concatenate(found)
+            parts.append(sum(hashes, np.zeros(len(batch), np.uint64)))
+        return np.concatenate(parts)
 
 
 def _hashed(chunks: Any, key: str) -> Any:
@@ -240,7 +240,7 @@ def _text(value: Any, *, is_inner: bool = False) -> str | None:
             "{" + ", ".join(f"{f.name}: {_text(value[n], is_inner=True)}" for n, f in enumerate(kind)) + "}"
         )
     if pa.types.is_nested(kind):
-        return "[" + ", ".join(str(_text(each, is_inner=True)) for each in value.values) + "]"
+        return "[" + ", ".join(str(_text(inner, is_inner=True)) for inner in value.values) + "]"
     if "binary" in str(kind):
         return f"0x{value.as_py().hex()}"
     if "string" in str(kind):

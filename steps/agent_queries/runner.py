@@ -112,7 +112,7 @@ class Runner:
         self._settings = settings
         self._is_cancelled = settings.cancelled.exists
         self._client = _Client(NodeClient.of_home(settings.home), self._is_cancelled)
-        self._projects = [Project(Path(each)) for each in settings.data if each.endswith(".py")]
+        self._projects = [Project(Path(path)) for path in settings.data if path.endswith(".py")]
         self._context = measure_context(measure_code(Path(__file__).parent))
         self._extracts: dict[str, tuple[bytes, Extract]] = {}
         self._types: dict[str, tuple[object, dict[str, str]]] = {}
@@ -148,9 +148,9 @@ class Runner:
         """Do a job. An error is an answer."""
         if isinstance(job, Look):
             return looked(job, self._settings)
-        if any(each.has_changed() for each in self._projects):
+        if any(project.has_changed() for project in self._projects):
             return Done(worn=True)
-        was_loaded = any(each.is_loaded for each in self._projects)
+        was_loaded = any(project.is_loaded for project in self._projects)
         try:
             return self._work(job)
         except _Cancelled:
@@ -180,7 +180,7 @@ class Runner:
                 raise LocalProtocolError(f"this runner does no {type(job).__name__}")
 
     def _described(self, job: Describe) -> Done:
-        ends, found = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
+        ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
         with self._sources() as sources:
             for description in job.tables:
                 asset = description.table.asset
@@ -194,15 +194,15 @@ class Runner:
                     ):
                         if time.monotonic() < ends:
                             types = types_of(description, self._client, sources, Path(folder))
-                self._types[asset], found[asset] = (description, types), types
-        return Done(types=found)
+                self._types[asset], by_asset[asset] = (description, types), types
+        return Done(types=by_asset)
 
     def _ask(self, more_s: float = 0.0, **job: Any) -> Done:
         seconds = self._settings.seconds
         try:
             done = self.sandbox.ask(job, seconds + more_s, self._is_cancelled)
         except ProgramEndedError as exc:
-            self._tidy()
+            self._clear_work_folder()
             if self._is_cancelled():
                 raise _Cancelled from exc
             if exc.late:
@@ -217,7 +217,7 @@ class Runner:
         # Only the runner says that a version was made.
         return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False, parts=[])
 
-    def _tidy(self) -> None:
+    def _clear_work_folder(self) -> None:
         """Delete what the sandbox has written."""
         for path in (self._folder / "work").iterdir():
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
@@ -232,10 +232,10 @@ class Runner:
             self._move_to_memory()
             extract = self._extract(job)
         warning = extracts.compared(extract, [asset for _, asset in job.names])
-        done = self._over(extract, job)
+        done = self._run_over(extract, job)
         return done if done.code else msgspec.structs.replace(done, message=warning)
 
-    def _over(self, extract: Extract, job: Run) -> Done:
+    def _run_over(self, extract: Extract, job: Run) -> Done:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
             return self._ask(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
@@ -246,7 +246,7 @@ class Runner:
             self.sandbox.close()
             return done if done.code else extracts.keep(making, self._folder / "work" / "result.parquet")
         finally:
-            self._tidy()
+            self._clear_work_folder()
 
     def _extract(self, job: Run) -> Extract:
         """The extract under a permit. A kept one serves only if it would be made in the same way now."""
@@ -287,10 +287,10 @@ class Runner:
     @contextmanager
     def _sources(self, first: str = "") -> Generator[list[Source]]:
         """The places with data, as they are now. Projects come last, because they take seconds to load."""
-        paths = [each for each in (first, self._settings.results, *self._settings.data) if each]
-        found = [*sources_at([each for each in paths if not each.endswith(".py")]), *self._projects]
+        paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
+        sources = [*sources_at([path for path in paths if not path.endswith(".py")]), *self._projects]
         places: list[Source] = []
-        places += [_Place(each, places) for each in found]
+        places += [_Place(source, places) for source in sources]
         try:
             yield places
         finally:

@@ -88,20 +88,20 @@ class Sandbox:
         """The tree of a text that is one query."""
         # Before `extract_statements`, which runs pragmas in some versions.
         (text,) = self._database.execute(f"SELECT json_serialize_sql({literal(sql)})").fetchone()
-        said = json.loads(text)
-        if said.get("error_type") == "parser":
-            raise StatementError("sql_wrong", "the SQL cannot be parsed", said["error_message"])
-        if said["error"]:
+        parsed = json.loads(text)
+        if parsed.get("error_type") == "parser":
+            raise StatementError("sql_wrong", "the SQL cannot be parsed", parsed["error_message"])
+        if parsed["error"]:
             raise StatementError(
                 "not_a_query",
                 "only one SELECT is run here: nothing changes a table, a file or a setting. `make` keeps a result."
                 " A PIVOT needs the list of its values",
             )
-        if len(said["statements"]) != 1:
+        if len(parsed["statements"]) != 1:
             raise StatementError(
-                "not_a_query", f"{len(said['statements'])} statements: write exactly one SELECT"
+                "not_a_query", f"{len(parsed['statements'])} statements: write exactly one SELECT"
             )
-        return said["statements"][0]["node"]
+        return parsed["statements"][0]["node"]
 
     def answer(
         self,
@@ -124,19 +124,19 @@ class Sandbox:
         columns = self._columns(f"query({literal(sql)})")
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"the result has more than {COLUMNS_MAX} columns")
-        said: dict[str, Any] = {"columns": columns}
+        answer: dict[str, Any] = {"columns": columns}
         if keep:
             self._write(sql, columns)
         else:
-            said |= self._rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
+            answer |= self._rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
             known = {
                 tuple(parts): [name for name, _ in self._columns(".".join(map(quoted, parts)))]
                 for parts, _ in views
             }
             result = [name for name, _ in columns]
-            found = zip(result, sources(sql, result, known), strict=True)
-            said["notes"] = [{"name": name, "sources": read} for name, read in found]
-        return said
+            traced = zip(result, sources(sql, result, known), strict=True)
+            answer["notes"] = [{"name": name, "sources": read} for name, read in traced]
+        return answer
 
     def _columns(self, table: str) -> list[tuple[str, str]]:
         """The name and the type of each column. The database makes the names differ."""
@@ -214,9 +214,9 @@ def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
     # The error output is the node's log. It is only for the reason why this process does not start.
     os.dup2(nowhere, 2)
     for line in sys.stdin.buffer:
-        said = _answered(sandbox, json.loads(line), str(folder))
-        is_worn = time.process_time() > 2 * cpu_s or said.get("code") == "query_memory"
-        sys.stdout.write(json.dumps(said | {"walls": walls, "worn": is_worn}) + "\n")
+        answer = _answered(sandbox, json.loads(line), str(folder))
+        is_worn = time.process_time() > 2 * cpu_s or answer.get("code") == "query_memory"
+        sys.stdout.write(json.dumps(answer | {"walls": walls, "worn": is_worn}) + "\n")
         sys.stdout.flush()
 
 

@@ -78,15 +78,15 @@ def result_copy(query: str, names: Sequence[str], kinds: Sequence[Any], file: Pa
             f"#{place}{f'::{_written(kind)}' if name in marks or _ARRAY.search(str(kind)) else ''} AS {quoted(name)}"
         )
         categories[name] = [leaf.children[0][1] if leaf.id == "enum" else [] for leaf in leaves_of(kind)]
-    said = literal(json.dumps([marks, categories]).encode().hex())
-    options = f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{literal(RESULT_TYPES)}: {said}}}"
+    types = literal(json.dumps([marks, categories]).encode().hex())
+    options = f"FORMAT parquet, USE_TMP_FILE false, KV_METADATA {{{literal(RESULT_TYPES)}: {types}}}"
     return f"COPY (SELECT {', '.join(kept)} FROM {query}) TO {literal(file)} ({options})"  # quoted names
 
 
 def _written(kind: Any) -> str:
     """A type in which Parquet keeps all values. It would round whole numbers of 128 bits, and intervals."""
     if kind.id in NESTED:
-        return nested_type(kind.id, [(name, _written(each)) for name, each in children_of(kind)])
+        return nested_type(kind.id, [(name, _written(inner)) for name, inner in children_of(kind)])
     if mark := mark_of(kind):
         return "DECIMAL(38, 0)" if mark in WHOLE else "VARCHAR"
     return "INTEGER" if kind.id == "null" else str(kind)

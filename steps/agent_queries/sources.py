@@ -115,7 +115,7 @@ def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | 
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
     path = assets_as_written(job.asset).split("/")[1:]
     for folder in (
-        _Folder(Path(each)) for each in (*settings.data, settings.results) if Path(each).is_absolute()
+        _Folder(Path(root)) for root in (*settings.data, settings.results) if Path(root).is_absolute()
     ):
         for place in folder.places(job.asset, path, job.partition):
             for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
@@ -163,7 +163,7 @@ class _Folder:
         known = self._files.get(slot, [])
         yield from known
         self._search()
-        yield from (each for each in self._files.get(slot, []) if each not in known)
+        yield from (file for file in self._files.get(slot, []) if file not in known)
 
     def _search(self) -> None:
         self._files = {}
@@ -171,8 +171,8 @@ class _Folder:
             folders[:] = [name for name in folders if name == APART_FOLDER or not name.startswith(".")]
             for name in names:
                 file = Path(folder, name.removesuffix(SIDECAR_ENDING))
-                if name.endswith(SIDECAR_ENDING) and (made := actuation_beside(file)) is not None:
-                    self._files.setdefault((made.asset, made.partition), []).append(file)
+                if name.endswith(SIDECAR_ENDING) and (version := actuation_beside(file)) is not None:
+                    self._files.setdefault((version.asset, version.partition), []).append(file)
 
 
 def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> object:
@@ -230,8 +230,8 @@ class _Database:
             for schema, name, column in connection.execute(_COLUMNS).fetchall():
                 columns.setdefault((schema, name), set()).add(column.casefold())
         recorded = {name.casefold() for name in wanted.table.columns}
-        named = [each for each in columns if each[1].lower() == wanted.path[-1].lower()]
-        alike = [each for each in columns if recorded and recorded <= columns[each] and each not in named]
+        named = [key for key in columns if key[1].lower() == wanted.path[-1].lower()]
+        alike = [key for key in columns if recorded and recorded <= columns[key] and key not in named]
         for candidate in [*named, *sorted(alike, key=lambda candidate: len(columns[candidate]))[:ALIKE_MAX]]:
             source, table = ".".join(map(quoted, candidate)), None
             # A table that cannot be read may belong to another asset.

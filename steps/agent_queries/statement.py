@@ -39,7 +39,7 @@ def _parts(
             yield from _parts(entry["value"], local)
             local |= {entry["key"].lower()}
         local |= {part.get("cte_name", "").lower()}
-        yield from _parts([each for name, each in part.items() if name != "cte_map"], local)
+        yield from _parts([child for name, child in part.items() if name != "cte_map"], local)
 
 
 def _kind(part: dict[str, Any]) -> str:
@@ -53,7 +53,7 @@ def table_names(tree: Any) -> list[list[str]]:
     Raises:
         StatementError: a part of it is not a query.
     """
-    found: dict[tuple[str, ...], None] = {}
+    tables: dict[tuple[str, ...], None] = {}
     for part, local in _parts(tree):
         kind = _kind(part)
         if kind.endswith("_NODE") and kind not in _QUERIES:
@@ -62,16 +62,16 @@ def table_names(tree: Any) -> list[list[str]]:
             kind == "TABLE_FUNCTION"
             and (name := part["function"].get("function_name")) not in TABLE_FUNCTIONS
         ):
-            said = f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
-            raise StatementError("not_a_query", said)
+            why = f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
+            raise StatementError("not_a_query", why)
         if kind == "SHOW_REF" and not part.get("query"):
             raise StatementError("not_a_query", "SHOW is not run here: the tool `assets` lists the tables")
         if kind == "BASE_TABLE":
             names = (part.get("catalog_name"), part.get("schema_name"), part.get("table_name"))
             parts = tuple(filter(None, names))
             if len(parts) > 1 or (parts and parts[0].lower() not in local):
-                found[parts] = None
-    return [list(parts) for parts in found]
+                tables[parts] = None
+    return [list(parts) for parts in tables]
 
 
 def sources(
@@ -84,9 +84,9 @@ def sources(
         tables: the columns of each table, by the parts of its name in the statement.
     """
     known = {tuple(part.lower() for part in parts): names for parts, names in tables.items()}
-    every = {name for names in tables.values() for name in names}
-    found = sql_sources(sql, "duckdb", lambda parts, _: known.get(parts), result).columns
-    return [sorted(every if ALL_COLUMNS in read else every & read) for _, read in found]
+    all_names = {name for names in tables.values() for name in names}
+    columns = sql_sources(sql, "duckdb", lambda parts, _: known.get(parts), result).columns
+    return [sorted(all_names if ALL_COLUMNS in read else all_names & read) for _, read in columns]
 
 
 # The sandbox cannot import anything once it is confined, and sqlglot imports its parts at their first use.

@@ -40,7 +40,7 @@ def types_of(
 
     way = "staged" if wanted.realm == PRODUCTION else wanted.realm
     values = (source.read(WantedPartition(table, partition, way, check)) for source in sources)
-    value = next((each for each in values if each is not None), None)
+    value = next((loaded for loaded in values if loaded is not None), None)
     if value is None:
         return {}
     types, files = ColumnTypes(wanted.permitted), [str(folder / "rows.parquet")]
@@ -51,14 +51,16 @@ def types_of(
     types.finish(files)
     with importlib.import_module("duckdb").connect(config={"threads": 1}) as database:
         read = f"read_parquet({literal(files[0])}, hive_partitioning = false)"
-        found = database.execute(f"DESCRIBE SELECT {selection(files)} FROM {read}").fetchall()  # ours
-    return {row[0]: _without_names(type_shown(row[1])) for row in found}
+        columns = database.execute(f"DESCRIBE SELECT {selection(files)} FROM {read}").fetchall()  # ours
+    return {row[0]: _without_names(type_shown(row[1])) for row in columns}
 
 
 def _first_rows(table: Any) -> Any:
     table = reader_of(table) if isinstance(table, ParquetTable) else table
     if isinstance(table, pa.RecordBatchReader):
-        table = pa.Table.from_batches([each for _, each in zip(range(1), table, strict=False)], table.schema)
+        table = pa.Table.from_batches(
+            [batch for _, batch in zip(range(1), table, strict=False)], table.schema
+        )
     return table.slice(0, ROWS_SEEN)
 
 
