@@ -123,12 +123,9 @@ class Delta(Lake):
         """Keep the names of dropped and renamed columns, before the log loses them."""
         current = {file: names for file, names in self._first_names.items() if file in self._partitions}
         if current:
+            changed = {file: names for file, names in current.items() if names != self._shown}
             with self._open(_FIRST_NAMES, to_write=True) as opened:
-                opened.write(
-                    json.dumps(
-                        {file: names for file, names in current.items() if names != self._shown}
-                    ).encode()
-                )
+                opened.write(json.dumps(changed).encode())
 
     def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
         for physical, name in self._shown.items():
@@ -137,9 +134,8 @@ class Delta(Lake):
 
     def earlier(self) -> Iterator[Lake]:
         for version in reversed(range(self._table.version())):
-            yield Delta(
-                type(self._table)(self._table.table_uri, version, self._options), self._options, self.where
-            )
+            table = type(self._table)(self._table.table_uri, version, self._options)
+            yield Delta(table, self._options, self.where)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         if to_write:

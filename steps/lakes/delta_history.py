@@ -45,9 +45,8 @@ class DeltaHistory(History):
             near = {*self._folder.parent.iterdir(), *(self._folder / name for name in self.apart)}
             for other in {path.resolve() for path in near if os.access(path / LOG, os.R_OK)} - {self._folder}:
                 for _, file, _ in _entries(handler(str(other))):
-                    self.shared[self.name_of(file if ":/" in file else str(other / file))] = (
-                        f"the table {other}"
-                    )
+                    absolute = file if ":/" in file else str(other / file)
+                    self.shared[self.name_of(absolute)] = f"the table {other}"
 
     def needed(self) -> set[str]:
         return {self.name_of(data.file.name) for data in self.lake.files | Delta(self._table, None, {}).files}
@@ -60,11 +59,8 @@ class DeltaHistory(History):
             )
             filled = {name for part in parts for name, value in dict(part).items() if value not in (None, "")}
             known = (self.lake.names_of(file, pa.field(name, pa.null())) for name in filled)
-            yield (
-                log,
-                self.name_of(file),
-                {name for shown_as, former in known for name in ([shown_as] if shown_as else former)},
-            )
+            names = {name for shown_as, former in known for name in ([shown_as] if shown_as else former)}
+            yield log, self.name_of(file), names
 
     def _expire(self) -> None:
         self._table.update_incremental()

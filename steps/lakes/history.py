@@ -23,6 +23,10 @@ Progress: TypeAlias = Callable[[str, int, int], object]
 
 UNCOMMITTED_S: Final = 7 * 86_400
 """A younger file that no snapshot names may be a running writer's. Delta's `VACUUM` waits as long."""
+_WRITER_PATH: Final = re.compile(
+    r"((data|metadata|_change_data|\w\w|[01]+|[^/]*=[^/]*)/)*[^/]+\.(parquet|avro)"
+)
+"""The places in which writers put their files. Other folders are somebody's own."""
 _LOG: Final = re.compile(r"(|.*/)(_delta_log/.*|metadata/[^/]*\.metadata\.json(?:\.gz)?)")
 
 
@@ -70,18 +74,10 @@ class History(ABC):
     def old_files(self) -> list[str]:
         """The files to delete. Each comes before the files that name it, so a second attempt finds the rest."""
         abandoned = {name for name, at in self.modified.items() if at < self._abandoned_before}
-        own = self.named | {name for name in abandoned if self._is_writer_path(name)}
+        own = self.named | set(filter(_WRITER_PATH.fullmatch, abandoned))
         old = own.intersection(self.modified).difference(self.needed(), self.shared)
         return sorted(
             old, key=lambda name: (bool(_LOG.fullmatch(name)), name.endswith(".avro"), "/snap-" in name, name)
-        )
-
-    def _is_writer_path(self, name: str) -> bool:
-        """Whether a file lies where writers put theirs. Other folders are somebody's own."""
-        return bool(
-            re.fullmatch(
-                r"((data|metadata|_change_data|\w\w|[01]+|[^/]*=[^/]*)/)*[^/]+\.(parquet|avro)", name
-            )
         )
 
     def remove(self, progress: Progress) -> list[str]:

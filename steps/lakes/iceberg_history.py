@@ -62,11 +62,10 @@ class IcebergHistory(History):
             for name in self.modified
             if name.endswith(".metadata.json")
         }
+        settled_before = min(self._abandoned_before, table.metadata.last_updated_ms / 1000)
         for name, version in sorted(versions.items(), key=lambda pair: -pair[1].metadata.last_updated_ms):
             is_own = version.metadata.table_uuid == table.metadata.table_uuid
-            if is_own and self.modified[name] < min(
-                self._abandoned_before, table.metadata.last_updated_ms / 1000
-            ):
+            if is_own and self.modified[name] < settled_before:
                 committed.add(name)
             if name in committed:
                 committed.update(self.name_of(entry.metadata_file) for entry in version.metadata.metadata_log)
@@ -82,10 +81,8 @@ class IcebergHistory(History):
 
     def _metadata_files(self, table: Any) -> list[str]:
         statistics = (*table.metadata.statistics, *getattr(table.metadata, "partition_statistics", ()))
-        return [
-            self.name_of(table.metadata_location),
-            *(self.name_of(file.statistics_path) for file in statistics),
-        ]
+        paths = (table.metadata_location, *(file.statistics_path for file in statistics))
+        return list(map(self.name_of, paths))
 
     def _files_of(self, table: Any, snapshots: Iterable[Any], *, with_deleted: bool = False) -> Iterator[str]:
         manifests: dict[str, Any] = {}
@@ -107,11 +104,8 @@ class IcebergHistory(History):
 
     def statistics(self) -> Iterator[tuple[str, str, Collection[str]]]:
         table = self._table
-        names = {
-            field.field_id: field.name
-            for schema in (*table.metadata.schemas, table.schema())
-            for field in schema.fields
-        }
+        schemas = (*table.metadata.schemas, table.schema())
+        names = {field.field_id: field.name for schema in schemas for field in schema.fields}
         manifests = {
             manifest.manifest_path: manifest
             for snapshot in table.snapshots()
@@ -119,19 +113,15 @@ class IcebergHistory(History):
         }
         for path, manifest in manifests.items():
             partition = table.specs()[manifest.partition_spec_id].fields
-            for file in (
-                entry.data_file for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=False)
-            ):
+            for entry in manifest.fetch_manifest_entry(table.io, discard_deleted=False):
+                file = entry.data_file
                 bounds = filter(None, (file.lower_bounds, file.upper_bounds))
                 filled = {number for bound in bounds for number, value in bound.items() if value}
                 filled.update(
                     field.source_id for at, field in enumerate(partition) if file.partition[at] is not None
                 )
-                yield (
-                    self.name_of(path),
-                    self.name_of(file.file_path),
-                    {names[number] for number in filled & names.keys()},
-                )
+                columns = {names[number] for number in filled & names.keys()}
+                yield self.name_of(path), self.name_of(file.file_path), columns
 
     def _expire(self) -> None:
         table, updates = self._table, import_module("pyiceberg.table.update")

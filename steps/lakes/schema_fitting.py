@@ -26,11 +26,8 @@ def misfit(schema: Any, permitted: PermittedOutput) -> str:
     for change in changes:
         kind, is_year = schema.field(change.column).type, change.amount == "year"
         is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.how != "step")
-        if (
-            is_retyped
-            and kind not in TEXTS
-            and not (is_year and str(kind).startswith(("int", "float", "double")))
-        ):
+        takes_years = is_year and str(kind).startswith(("int", "float", "double"))
+        if is_retyped and kind not in TEXTS and not takes_years:
             return (
                 f"has the type {kind} in the column {change.column!r}, and {change.code} makes"
                 f" {'integers' if is_year else 'strings'} of it"

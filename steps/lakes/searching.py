@@ -49,14 +49,14 @@ class Search:
     _shown: dict[str, bool] = field(default_factory=dict[str, bool])
 
     def findings(self, progress: Progress) -> list[Finding]:
-        history, findings = self.history, list[Finding]()
+        history = self.history
         current = {
             history.name_of(file.name): file.name
             for data in history.lake.files
             for file in (data.file, *data.deletes)
         }
         hiding = {data.file.name for data in history.lake.files if data.hides_rows}
-        findings += self._in_logs(current)
+        findings = list(self._in_logs(current))
         names = sorted({*current, *self._files_left()})
         for done, name in enumerate(names):
             progress("searching files", done, len(names))
@@ -96,16 +96,11 @@ class Search:
                     beyond.update(filled if self._filters_rows() else replaced_names(filled, permitted))
                 by_log.setdefault(log, set()).update(beyond)
         for log, beyond in sorted(by_log.items()):
+            remedy = "It has minima and maxima. They go when you rewrite the table's files, and prune again."
+            if log in self.history.shared:
+                remedy = self._kept_by(log)
             if beyond:
-                remedy = (
-                    "It has minima and maxima. They go when you rewrite the table's files, and prune again."
-                )
-                yield Finding(
-                    log,
-                    sorted(beyond),
-                    current=False,
-                    remedy=self._kept_by(log) if log in self.history.shared else remedy,
-                )
+                yield Finding(log, sorted(beyond), current=False, remedy=remedy)
 
     def _filters_rows(self) -> bool:
         return any(
@@ -138,10 +133,8 @@ class Search:
         beyond: list[FileColumn] = []
         for permitted in self.permits:
             terms = [term for term in permitted.obligations if term.code not in LISTS]
-            beyond += (
-                column
-                for column, _ in beyond_permit(columns, replace(permitted, obligations=terms), self.declared)
-            )
+            without_lists = replace(permitted, obligations=terms)
+            beyond += (column for column, _ in beyond_permit(columns, without_lists, self.declared))
         return beyond
 
     def _kept_by(self, name: str) -> str:

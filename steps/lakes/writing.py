@@ -143,11 +143,8 @@ class LakeOutput:
         if is_reader(whole) or (seen := seen_in(whole)) is None:
             raise unwritable(NOT_ENFORCEABLE, "a merge under a flag needs a table that can be read twice")
         old = lake.table(keys)
-        for flag, name in (
-            (change, name)
-            for change in changes_in(flags, seen.names)
-            for name in named(seen.names, change.column)
-        ):
+        changes = changes_in(flags, seen.names)
+        for flag, name in ((change, name) for change in changes for name in named(seen.names, change.column)):
             for new in seen.parts(list(dict.fromkeys([*keys, name]))):
                 rows = (
                     new.select(keys).cast(old.schema).append_column("", pa.array(range(len(new)), pa.int64()))
@@ -306,10 +303,9 @@ class LakeOutput:
         # Earlier snapshots may have expired.
         with contextlib.suppress(Exception):
             for snapshot in islice(lake.earlier(), SNAPSHOTS_MAX):
-                if (
-                    snapshot.rows(snapshot.files) == rows
-                    and self._recorded(snapshot.content(hashes)).admitted
-                ):
+                if snapshot.rows(snapshot.files) != rows:
+                    continue
+                if self._recorded(snapshot.content(hashes)).admitted:
                     return content_digest(snapshot.table()) == content_digest(lake.table())
         return False
 
@@ -327,11 +323,9 @@ class LakeOutput:
     def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
         now, before = self._course.begun(self._held.permitted).pseudonym_keys(), previous.pseudonym_keys
         if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
-            problem = (
-                "their pseudonyms are of another key"
-                if before
-                else "no record names the key of their pseudonyms"
-            )
+            problem = "no record names the key of their pseudonyms"
+            if before:
+                problem = "their pseudonyms are of another key"
             raise unwritable(KEYS_DIFFER, f"{problem}, so one person could have two pseudonyms")
 
     def _met(self, lake: Lake) -> str:

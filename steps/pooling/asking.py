@@ -326,12 +326,8 @@ def _begin_step(
     outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if request.table is not None:
         empty = Answer(compiled.plan, compiled.terms.least_group, ())
-        names, used = (
-            result_table(
-                compiled, dict.fromkeys(answered, empty), by_site=request.by_site
-            ).table.column_names,
-            compiled.plan.columns,
-        )
+        blank = result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
+        names, used = blank.table.column_names, compiled.plan.columns
         # A column under another name may be computed from any column of the question.
         notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in used]
         slot, store = request.table
@@ -418,9 +414,8 @@ def _pool_and_record(
         version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
     )
     bundle = pool_client.keep_pooled(course.client, form).bundle
-    outcome = Outcome(
-        question, states, result, version, "", Proof(bundle, figures.salt, files, missing) if bundle else None
-    )
+    proof = Proof(bundle, figures.salt, files, missing) if bundle else None
+    outcome = Outcome(question, states, result, version, "", proof)
     if request.table is None:
         return outcome
     from comity.steps.course.staged_output import StagedOutput

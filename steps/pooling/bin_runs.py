@@ -67,10 +67,8 @@ def _first_runs(bins: Cells, start: int, width: int, least: int) -> tuple[int, l
         return closed
 
     middle, share = bisect_left(filled, median), int(sizes.sum()) // RUNS_MAX
-    below, above = (
-        closing(filled[:middle], share),
-        [first - 1 for first in closing(filled[:middle:-1], share)],
-    )
+    below = closing(filled[:middle], share)
+    above = [first - 1 for first in closing(filled[:middle:-1], share)]
     if closing([median]):
         below, above = below and [*below[:-1], median - 1], above and [*above[:-1], median]
     elif not closing([at for at in filled if max(below, default=-1) < at <= min(above, default=width)]):

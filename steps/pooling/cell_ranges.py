@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import Cause
 from comity.steps.pooling.differences import Candidate, Comparison, Conflict, inner_conflicts
 from comity.steps.pooling.layers import Array, Cells, Layer, Range, Unit, packed
 from comity.steps.pooling.memory import Entry, Memory, Numbering
@@ -110,16 +109,10 @@ class Checker:
         return name
 
     def _comparisons(self, new: Candidate) -> list[Comparison]:
-        sources: tuple[tuple[list[Layer], Cause], ...] = (
-            (self._entry.layers, "threshold"),
-            (self._earlier, "earlier"),
-        )
-        return [
-            Comparison(new, old, cause)
-            for layers, cause in sources
-            for old in layers
-            if old.is_comparable(new.layer)
-        ]
+        own = filter(new.layer.is_comparable, self._entry.layers)
+        earlier = filter(new.layer.is_comparable, self._earlier)
+        comparisons = [Comparison(new, old, "threshold") for old in own]
+        return comparisons + [Comparison(new, old, "earlier") for old in earlier]
 
     def _ranges_of_same_rows(self, new: Layer) -> Iterator[Conflict]:
         """The number of values behind a sum must not state a count that has left as a range, in any family."""

@@ -130,13 +130,8 @@ class _Figures:
     def __init__(
         self, table: SiteTable, plan: Plan, groups: Cells, least: int, checker: Checker | None
     ) -> None:
-        self._table, self._plan, self._groups, self._least, self._checker = (
-            table,
-            plan,
-            groups,
-            least,
-            checker,
-        )
+        self._table, self._plan, self._groups = table, plan, groups
+        self._least, self._checker = least, checker
         self._behind = {"": groups}
         self.cells: dict[Figure, list[Cell]] = {
             figure: [Withheld("threshold")] * groups.end for figure in plan.figures
@@ -197,10 +192,8 @@ class _Figures:
         if measure.has_two_values:
             return
         passes &= ~is_dominated(behind, measure.values[behind.rows], zeros=zeros)
-        if any(
-            quoted(figure.column) in sql
-            for sql in (self._plan.where, *(group.sql for group in self._plan.groups))
-        ):
+        expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
+        if any(quoted(figure.column) in sql for sql in expressions):
             passes &= ~self._counts_a_rare_value(measure, behind)
         layers: list[Layer] = []
         if measure.is_unusual is not None:

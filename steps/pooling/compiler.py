@@ -27,19 +27,8 @@ _SPREADS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
 _AGGREGATES: Final = ("count", "sum", "avg", "median", "quantile_cont", "quantile_disc", *_SPREADS)
 _FUNCTIONS: Final = (
     *("round", "floor", "ceil", "abs", "sqrt", "pow", "exp", "ln", "log", "log10", "greatest", "least"),
-    *(
-        "coalesce",
-        "nullif",
-        "concat",
-        "upper",
-        "lower",
-        "left",
-        "year",
-        "quarter",
-        "month",
-        "date_trunc",
-        "strftime",
-    ),
+    *("coalesce", "nullif", "concat", "upper", "lower", "left"),
+    *("year", "quarter", "month", "date_trunc", "strftime"),
 )
 _INSTEAD: Final = {
     **dict.fromkeys(
@@ -179,24 +168,18 @@ class _Compiler:
         pairs = zip(select.items, outputs, strict=True)
         self._outputs = {item.alias.casefold(): output for item, output in pairs if item.alias}
         having = self._pooled(having)
-        keys = [
+        keys = tuple(
             (key, direction) for node, direction in select.order for key in self._sort_keys(node, outputs)
-        ]
+        )
         require_small([*outputs, having, *(key for key, _ in keys)])
         headings = (
             item.alias or (node.text if node.kind == "column" else item.written)
             for item, node in zip(select.items, items, strict=True)
         )
         named = tuple(zip(headings, outputs, strict=True))
+        plan, statistics = self._plan(where), tuple(self._statistics)
         return CompiledQuestion(
-            self._terms,
-            self._plan(where),
-            tuple(self._statistics),
-            named,
-            having,
-            tuple(keys),
-            select.limit,
-            select.offset,
+            self._terms, plan, statistics, named, having, keys, select.limit, select.offset
         )
 
     def _plan(self, where: Node) -> Plan:
@@ -268,11 +251,8 @@ class _Compiler:
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
-                instead = (
-                    "add it to GROUP BY"
-                    if described(self._terms, node.text).key
-                    else f"write avg({node.text})"
-                )
+                is_key = described(self._terms, node.text).key
+                instead = "add it to GROUP BY" if is_key else f"write avg({node.text})"
                 raise QuestionError(f"{node.text} is neither a group nor within an aggregate: {instead}")
             case "star" | "all" | "distinct":
                 raise QuestionError("sites give no rows: select keys and aggregates, such as count(*)")

@@ -24,6 +24,7 @@ _NAMED_MAX: Final = 12
 _COMPARED_MAX: Final = 2_000
 """Names among which the nearest is sought. Each comparison is slow."""
 _NUMERIC: Final = ("integer", "decimal", "float")
+_BOOLEANS: Final = {"true": "true", "1": "true", "false": "false", "0": "false"}
 _MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _CONDITIONS: Final = (*COMPARISONS.values(), "AND", "OR", "NOT", "IS", "IN", "BETWEEN", "LIKE")
 _FIRST_MONTH: Final = {"year": "1", "quarter": "quarter({0}) * 3 - 2", "month": "month({0})"}
@@ -151,7 +152,6 @@ class _Key:
 
     def _bins(self, node: Node, factor: Node | None = None) -> Group:
         """A quotient, which may be multiplied by its own divisor."""
-        factors = [] if factor is None else [factor]
         match node, factor:
             case Node("*", (Node("number") as width, quotient) | (quotient, width)), None:
                 return self._bins(quotient, width)
@@ -167,9 +167,9 @@ class _Key:
         dividend, divisor = self.value(operand), self._width(width, "[0-9]+" if is_whole else "[0-9.]+")
         if dividend.type not in (("integer",) if is_whole else _NUMERIC):
             raise self._refusal()
-        if any(self._width(number, "[0-9.]+") != divisor for number in factors):
+        if factor is not None and self._width(factor, "[0-9.]+") != divisor:
             raise self._refusal()
-        scaled = f" * {divisor}" if factors else ""
+        scaled = f" * {divisor}" if factor is not None else ""
         if is_whole:
             return Group(f"({dividend.sql} // {divisor}{scaled})", "integer")
         return Group(f"(floor(CAST({dividend.sql} AS DOUBLE) / {divisor}){scaled})", "float")
@@ -242,7 +242,7 @@ class _Key:
     def _comparison(self, operator: str, subject: Node, *others: Node) -> str:
         value = self.value(subject)
         texts = [self._constant(other, value.type) for other in others]
-        if (subject.kind, operator in ("=", "<>", "IN")) == ("column", True):
+        if subject.kind == "column" and operator in ("=", "<>", "IN"):
             self._require_listed(texts)
         constants = [_in_sql(text, value.type) for text in texts]
         listed = f"({', '.join(constants)})" if operator == "IN" else " AND ".join(constants)
@@ -262,20 +262,14 @@ class _Key:
                 )
             case "text", Node("string", _, text):
                 return text
-            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in (
-                "true",
-                "false",
-                "1",
-                "0",
-            ):
-                return str(text.lower() in ("true", "1")).lower()
+            case "boolean", Node("boolean" | "string" | "number", _, text) if text.lower() in _BOOLEANS:
+                return _BOOLEANS[text.lower()]
             case "date", Node("string", _, text) | Node("cast", (Node("string", _, text),), "DATE"):
                 with suppress(ValueError):
                     return date.fromisoformat(text).isoformat()
-            case "integer" | "decimal" | "float", Node("number" | "string", _, text) if NUMBER.fullmatch(
-                _number(text)
-            ):
-                return _number(text)
+            case "integer" | "decimal" | "float", Node("number" | "string", _, text):
+                if NUMBER.fullmatch(number := _number(text)):
+                    return number
             case _:
                 pass
         instead = _CONSTANTS.get(wanted, "a number of at most 18 digits")

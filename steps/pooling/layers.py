@@ -72,11 +72,9 @@ class Cells:
         return cls(rows[order], cell[order], person[order], end)
 
     def where(self, wanted: Array) -> Cells:
-        return (
-            self
-            if wanted.all()
-            else Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
-        )
+        if wanted.all():
+            return self
+        return Cells(self.rows[wanted], self.cell[wanted], self.person[wanted], self.end)
 
     def spread(self, by_cell: Array) -> Array:
         """For each row, the value of its cell."""

@@ -36,9 +36,8 @@ class Measure:
         filled = cells.fill_null(0)
         self.values: Array
         if column.type == "decimal":
-            self.values = np.frombuffer(filled.buffers()[1], "<i8")[2 * filled.offset :: 2][
-                : len(filled)
-            ].copy()
+            low_words = np.frombuffer(filled.buffers()[1], "<i8")[2 * filled.offset :: 2]
+            self.values = low_words[: len(filled)].copy()
         else:
             self.values = filled.to_numpy()
         known = self.values[cells.is_valid().to_numpy(zero_copy_only=False)]

@@ -14,6 +14,7 @@ import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -181,15 +182,7 @@ class Memory:
         usual_rows = int(rows[entry.least :][:1].max(initial=1))
         width = (entry.least - 1) << (usual_rows - 1).bit_length()
         reach = int(rows[: entry.least].sum())
-        return Context(
-            entry.least,
-            owners,
-            by_owner,
-            starts,
-            reach,
-            width,
-            lambda name: entry.arrays.get(name) or self._array(name),
-        )
+        return Context(entry.least, owners, by_owner, starts, reach, width, partial(self._array, entry))
 
     def number(self, table: str, columns: Mapping[str, Array], person: str) -> tuple[Numbering, Array] | None:
         """Number the rows of a version, from the hashes of its columns.
@@ -215,11 +208,8 @@ class Memory:
                 return Numbering(self.name, number, places, places.get(person)), numbers
         if set(named) & set(answered):
             return None
-        number, ledger, places = (
-            max(ids, default=0) + 1,
-            Ledger([], [], [], np.zeros(0, bool)),
-            dict[str, int](),
-        )
+        number = max(ids, default=0) + 1
+        ledger, places = Ledger([], [], [], np.zeros(0, bool)), dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
         ledger.update(columns, places, numbers)
         self._store(number, ledger, table, replaced=named)
@@ -297,7 +287,9 @@ class Memory:
         row = self._database.execute(query, parameters).fetchone()
         return None if row is None else row[0]
 
-    def _array(self, name: bytes) -> bytes:
+    def _array(self, entry: Entry, name: bytes) -> bytes:
+        if drafted := entry.arrays.get(name):
+            return drafted
         if name in self._cached:
             return self._cached[name]
         array = self._read(name)

@@ -13,10 +13,11 @@ from decimal import Decimal
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.terms import LEAST_GROUP, Column, Terms
+from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, Terms
 from comity.protocol.writing.toml_document import nearest
 from comity.protocol.writing.toml_values import quote
 from comity.steps.pooling.fitting import as_text, fit
+from comity.steps.tables.csv_cells import any_matches
 from comity.steps.tables.pandas_types import pa, pc
 
 EACH_ROW: Final = "none"
@@ -105,9 +106,8 @@ def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
     if len(likely) == 1:
         return likely[0]
     possible = (name for name in names if name in personal or _is_identifier(name))
-    if unclear := likely or [
-        name for name in possible if _distinct(sample[name]) < len(sample[name].drop_null())
-    ]:
+    repeating = (name for name in possible if _distinct(sample[name]) < len(sample[name].drop_null()))
+    if unclear := likely or list(repeating):
         raise ConfigError(
             f"{' or '.join(unclear)} may identify a person, and the least group counts persons. Name the column with"
             f" --person COLUMN, or write --person {EACH_ROW} if each row is another person"
@@ -130,23 +130,15 @@ def _unfit_name(name: str) -> str:
 
 def _typed(cells: Any) -> tuple[Any, str]:
     """The values in the first type that an offer would accept them in, and that type. It is empty if none fits."""
-    columns = [
-        Column("value", "integer"),
-        Column("value", "float"),
-        Column("value", "date"),
-        Column("value", "boolean"),
-        Column("value", "text"),
-    ]
+    types: tuple[ColumnType, ...] = ("integer", "float", "date", "boolean", "text")
+    columns = [Column("value", column_type) for column_type in types]
     if pa.types.is_decimal(cells.type):
         columns[0] = Column("value", "decimal", places=min(max(cells.type.scale, 0), 9))
     for column in columns:
         fitted = fit(pa.table({"value": cells}), Terms("sample", (column,), LEAST_GROUP, 1), {}, {})
         if fitted.misfits:
             continue
-        is_code = (
-            column.type in ("integer", "float")
-            and pc.any(pc.match_substring_regex(as_text(cells), "^0[0-9]")).as_py()
-        )
+        is_code = column.type in ("integer", "float") and any_matches(as_text(cells), "^0[0-9]")
         # A column with only `F` may be a sex.
         is_letter = column.type == "boolean" and cells.type != pa.bool_() and _distinct(fitted.table[0]) == 1
         return (as_text(cells), "text") if is_code or is_letter else (fitted.table[0], column.type)
@@ -193,10 +185,8 @@ def _bins(pairs: Any, *, is_whole: bool) -> str:
     tail = max(LEAST_GROUP, len(ends) // _TAIL)
     if len(ends) <= 2 * tail:
         return ""
-    low, high = (
-        Decimal(str(ends[name].sort()[place].as_py()))
-        for name, place in (("value_min", tail), ("value_max", -tail - 1))
-    )
+    low = Decimal(str(ends["value_min"].sort()[tail].as_py()))
+    high = Decimal(str(ends["value_max"].sort()[-tail - 1].as_py()))
     if not -(10**15) < float(low) < float(high) < 10**15:
         return ""
     least = max((high - low) / _BINS, Decimal(1 if is_whole else "1e-9"))

@@ -52,10 +52,7 @@ def with_new_salt(content: bytes) -> FiguresFile:
 
 
 def record(
-    course: Course,
-    output: PermittedOutput,
-    file: FiguresFile,
-    media_type: str,
+    course: Course, output: PermittedOutput, file: FiguresFile, media_type: str
 ) -> tuple[str, FiguresFile]:
     """Have the node record figures, without their size, rows or duration.
 

@@ -49,10 +49,8 @@ def _sql(node: Node, bound: str = "low") -> str:
 def known_sql(node: Node) -> str:
     """Whether an expression has a value. One site's sum, divided by the count of three sites, has none."""
     places = node.texts("statistic")
-    tests = [
-        *(f"known_{place}" for place in places),
-        *(f"basis_{place} = basis_{places[0]}" for place in places[1:]),
-    ]
+    tests = [f"known_{place}" for place in places]
+    tests += (f"basis_{place} = basis_{places[0]}" for place in places[1:])
     return f"({' AND '.join(tests) or 'TRUE'})"
 
 

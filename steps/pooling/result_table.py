@@ -99,14 +99,8 @@ def result_table(
     if pooled.plan != compiled.plan:
         raise QuestionError("the sites have answered another question: ask again")
     groups = [row.group for row in pooled.rows]
-    sources = [
-        pooled,
-        *(
-            pool_answers(compiled.terms, {site: answers[site]}, groups=groups)
-            for site in pooled.sites
-            if by_site
-        ),
-    ]
+    of_sites = (pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
+    sources = [pooled, *of_sites] if by_site else [pooled]
     computed = _run_query(compiled, list(_inputs(compiled, sources)))
     rows, ranges = computed.to_pylist(), Ranges(compiled)
     names, headings = _names(compiled, by_site=by_site)
@@ -262,12 +256,8 @@ def _notes(
         yield "An expression is not computed from a range, or from figures that rest on different sites."
     if not all(row["is_sure"] for row in rows):
         yield "HAVING could not be decided for a range or a withheld figure. Such rows stay, and are not exact."
-    keys = (
-        pair
-        for node, _ in compiled.order
-        for row in pooled.rows
-        for pair in _cells_of(compiled, node, row.cells)
-    )
+    nodes = (node for node, _ in compiled.order)
+    keys = (pair for node in nodes for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
     if not all(cell.exact and _value(compiled, statistic, cell).is_known for statistic, cell in keys):
         yield "ORDER BY uses figures that are not exact, and the lower bound of a range. The true order may differ."
 

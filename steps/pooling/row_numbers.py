@@ -13,7 +13,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.pooling.fitting import as_text, without_placeholders
-from comity.steps.pooling.layers import Array, mixed, starts_of
+from comity.steps.pooling.layers import Array, mixed, ranks_in, starts_of
 from comity.steps.tables.pandas_types import decoded, pa, pc, pd
 
 _HASHED_TOGETHER: Final = 262_144
@@ -143,17 +143,14 @@ def _occurrences(columns: Mapping[str, Array], names: Sequence[str], rows: Array
         keys = mixed(keys + columns[name][rows])
     order = np.argsort(keys, kind="stable")
     starts = starts_of(keys[order])
-    keys[order] += (np.arange(len(keys)) - np.repeat(starts, np.diff(starts, append=len(keys)))).astype(
-        np.uint64
-    )
+    keys[order] += ranks_in(np.diff(starts, append=len(keys))).astype(np.uint64)
     return keys
 
 
 def _overlap(ours: Array, theirs: Array) -> float:
     """The share of the shorter array's values that have a partner of their own in the other."""
-    (left, left_counts), (right, right_counts) = (
-        np.unique(keys, return_counts=True) for keys in (ours, theirs)
-    )
+    left, left_counts = np.unique(ours, return_counts=True)
+    right, right_counts = np.unique(theirs, return_counts=True)
     _, in_left, in_right = np.intersect1d(left, right, assume_unique=True, return_indices=True)
     partners = np.minimum(left_counts[in_left], right_counts[in_right]).sum()
     return float(partners / max(1, min(len(ours), len(theirs))))

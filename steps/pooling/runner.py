@@ -287,11 +287,8 @@ class SiteRunner(Runner):
         kept = source.append_column(_POSITION, pa.array(np.arange(source.num_rows)))
         if permitted is not None:
             met = [*versions.met, *versions.met_groups] if versions is not None else []
-            kept = whole(
-                extracts.permitted_part(
-                    kept, replace(permitted, columns=[*permitted.columns, _POSITION]), met
-                )
-            )
+            with_position = replace(permitted, columns=[*permitted.columns, _POSITION])
+            kept = whole(extracts.permitted_part(kept, with_position, met))
             require_same_zeros(source, permitted)
         positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
         table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, self._memory(data))

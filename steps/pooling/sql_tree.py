@@ -161,19 +161,11 @@ def read_select(sql: str) -> Select:
         _whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset")
     )
     is_all = "group" in clauses and clauses["group"].args.get("all")
-    return Select(
-        table.name,
-        [
-            Item(read(item.unalias()), item.alias, text)
-            for item, text in zip(tree.expressions, texts, strict=True)
-        ],
-        where,
-        [*([ALL] if is_all else []), *map(read, groups)],
-        having,
-        [(read(key.this), _direction(key)) for key in order],
-        limit,
-        offset or 0,
-    )
+    selected = zip(tree.expressions, texts, strict=True)
+    items = [Item(read(item.unalias()), item.alias, text) for item, text in selected]
+    group_keys = [*([ALL] if is_all else []), *map(read, groups)]
+    sort_keys = [(read(key.this), _direction(key)) for key in order]
+    return Select(table.name, items, where, group_keys, having, sort_keys, limit, offset or 0)
 
 
 def _parsed(sql: str) -> tuple[Any, list[str]]:
@@ -218,7 +210,7 @@ def _direction(key: Any) -> str:
 
 
 def _whole(node: Node) -> int:
-    if (node.kind, node.text.isdecimal()) != ("number", True):
+    if node.kind != "number" or not node.text.isdecimal():
         raise QuestionError("LIMIT and OFFSET take a whole number, as in LIMIT 10")
     return int(node.text)
 

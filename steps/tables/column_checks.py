@@ -47,14 +47,9 @@ _ARROW_MEANINGS: Final = {
 _MEANINGS: Final = {
     word: meant
     for meant, words in (
-        (
-            {"whole"},
-            "int integer bigint smallint tinyint hugeint long short byte int8 int16 int32 int64 i8 i16 i32 i64",
-        ),
-        (
-            {"whole"},
-            "uint uinteger ubigint usmallint utinyint uhugeint uint8 uint16 uint32 uint64 u8 u16 u32 u64",
-        ),
+        ({"whole"}, "int integer bigint smallint tinyint hugeint long short byte"),
+        ({"whole"}, "uint uinteger ubigint usmallint utinyint uhugeint"),
+        ({"whole"}, "int8 int16 int32 int64 uint8 uint16 uint32 uint64 i8 i16 i32 i64 u8 u16 u32 u64"),
         ({"float"}, "float halffloat double real float4 float8 float16 float32 float64 f32 f64"),
         ({"whole", "float", "decimal"}, "decimal decimal32 decimal64 decimal128 decimal256 numeric number"),
         ({"truth"}, "bool boolean"),
@@ -163,7 +158,7 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
         for column, condition in wanted.items():
             rows = pc.and_(rows, _inside(named.column(column), condition, typed=True))
         left = pc.and_not(left, rows)
-        if isinstance(table, pd.DataFrame):
+        if is_frame:
             tables[partition] = table[rows.to_numpy(zero_copy_only=False)]
         else:
             tables[partition] = in_kind(table.filter(rows), kind_of(value))

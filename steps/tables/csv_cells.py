@@ -29,6 +29,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from comity.steps.tables import duckdb_types
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pandas_frame, pc, pd
 
@@ -138,9 +139,7 @@ def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> 
         # Threads cost more than they save in a file of one block.
         threads = len(data) > BLOCK_BYTES
         reading = arrow_csv.ReadOptions(use_threads=threads, block_size=block_bytes, column_names=keys)
-        return arrow_csv.read_csv(
-            _below_header(data), read_options=reading, parse_options=_PARSING, convert_options=converting
-        )
+        return arrow_csv.read_csv(_below_header(data), reading, _PARSING, converting)
 
     try:
         return parse(BLOCK_BYTES)
@@ -216,7 +215,7 @@ def _below_header(data: bytes) -> Any:
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
-def _has(column: Any, form: str) -> bool:
+def any_matches(column: Any, form: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(column, form)).as_py())
 
 
@@ -226,11 +225,11 @@ def seems_typed(column: Any) -> bool:
     They are texts if they are not all numbers or truth values, or if a number would lose digits: `01067` is a code, and
     `NA` may be a country.
     """
-    return not (
-        _is_text(column.slice(0, _HEAD_ROWS))
-        or (len(column) > _HEAD_ROWS and _is_text(column))
-        or (_has(column, _DIALLED) and not _has(column, _SIGNED))
-    )
+    if _is_text(column.slice(0, _HEAD_ROWS)):
+        return False
+    if len(column) > _HEAD_ROWS and _is_text(column):
+        return False
+    return not any_matches(column, _DIALLED) or any_matches(column, _SIGNED)
 
 
 def would_merge(column: Any) -> bool:
@@ -280,7 +279,7 @@ def table_csv(table: Any) -> bytes:
     texts = cells(plain, names, names)
     pairs = zip(table.columns, texts.columns, strict=True)
     header = [
-        _quoted(name) if _is_exact(field.type) or _NEEDS_QUOTES.search(name) else name
+        duckdb_types.quoted(name) if _is_exact(field.type) or _NEEDS_QUOTES.search(name) else name
         for name, field in zip(names, table.schema, strict=True)
     ]
     return _file(header, [_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs])
@@ -334,7 +333,8 @@ def with_quotes(data: bytes, columns: Collection[str]) -> bytes:
         is_missing = pc.is_in(text, value_set=pa.array(MISSING, text.type))
         needs = pc.invert(is_missing) if is_wanted else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
         written.append(pc.if_else(needs, _quoted_cells(text), text))
-    return _file([_quoted(name) if _NEEDS_QUOTES.search(name) else name for name in names], written)
+    header = [duckdb_types.quoted(name) if _NEEDS_QUOTES.search(name) else name for name in names]
+    return _file(header, written)
 
 
 def as_moments(column: Any) -> Any:
@@ -393,10 +393,6 @@ def _cells(column: Any, texts: Any) -> Any:
     if _is_exact(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
         return texts
     return _quoted_cells(pc.if_else(column.is_valid(), texts, None))
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def _quoted_cells(texts: Any) -> Any:

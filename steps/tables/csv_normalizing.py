@@ -280,10 +280,8 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
     names = rows[first][1]
     is_barred = file.separator == "|" and not names[0] and not names[-1]
     if is_barred or (names[1:] and all(cell.startswith(" ") for cell in names[1:])):
-        file = replace(
-            file,
-            padded=is_barred or any(cell.startswith(" ") for _, row in rows[first + 1 :] for cell in row[1:]),
-        )
+        has_spaces = any(cell.startswith(" ") for _, row in rows[first + 1 :] for cell in row[1:])
+        file = replace(file, padded=is_barred or has_spaces)
         rows = file.sample(above)
     line, names = rows[first]
     problem = _header_problem(rows[first:], header=bool(settings.header), units=settings.units)
@@ -412,9 +410,10 @@ def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[
     changed: list[str] = []
     for place, column in enumerate(before.columns):
         # The first rows settle most columns of texts.
-        if not all(map(_may_be_number, column.slice(0, SAMPLE_ROWS).to_pylist())):
+        head = column.slice(0, SAMPLE_ROWS).to_pylist()
+        if not all(_ANY_NUMBER.match(cell) or _NOTHING.match(cell) for cell in head):
             continue
-        has_signs = pc.any(pc.match_substring_regex(column, f"[.,{BETWEEN}]")).as_py()
+        has_signs = csv_cells.any_matches(column, f"[.,{BETWEEN}]")
         for sign in (decimal or NUMBERS) if has_signs else ():
             if not _are_numbers(column, sign):
                 continue
@@ -492,11 +491,6 @@ def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> str:
             f" `header` to the line with the names (`header = {lines[0]}` if these are the names)"
         )
     return fault and f"line {lines[0]}: {fault}"
-
-
-def _may_be_number(cell: str) -> bool:
-    """Whether a cell is a number with any decimal sign, or has no value."""
-    return bool(_ANY_NUMBER.match(cell) or _NOTHING.match(cell))
 
 
 def _names_fault(names: Row, below: Sequence[Row]) -> str:

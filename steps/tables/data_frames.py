@@ -229,11 +229,8 @@ def _polars_frame(table: Table) -> Any:
     polars: Any = importlib.import_module("polars")
     frame = polars.from_arrow(table)
     for field in table.schema:
-        if (
-            pa.types.is_dictionary(field.type)
-            and field.type.ordered
-            and pa.types.is_string(field.type.value_type)
-        ):
+        kind = field.type
+        if pa.types.is_dictionary(kind) and kind.ordered and pa.types.is_string(kind.value_type):
             # polars drops the order of Arrow's categories. Its own type with an order is Enum.
             column = table.column(field.name).unify_dictionaries()
             values: list[Any] = column.chunk(0).dictionary.to_pylist() if column.num_chunks else []

@@ -69,8 +69,8 @@ def plain_table(table: Table) -> Table:
     Raises:
         UnwritableError: a column is of a type that the form does not have, or its values lose something.
     """
-    columns = [_plain_column(str(name), table.column(index)) for index, name in enumerate(table.column_names)]
-    return pa.Table.from_arrays(columns, names=[str(name) for name in table.column_names])
+    names = [str(name) for name in table.column_names]
+    return pa.Table.from_arrays(list(map(_plain_column, names, table.columns)), names=names)
 
 
 @shows_no_value

@@ -29,11 +29,9 @@ def nesting_of(kind: Any) -> str:
 
 def leaf_types(kind: Any) -> list[Any]:
     """The types of the leaves, in the order in which `mapped` numbers them."""
-    return (
-        [leaf for field in inner_fields(kind) for leaf in leaf_types(field.type)]
-        if nesting_of(kind)
-        else [kind]
-    )
+    if not nesting_of(kind):
+        return [kind]
+    return [leaf for field in inner_fields(kind) for leaf in leaf_types(field.type)]
 
 
 def mapped(column: Any, change: Callable[[Any, int], Any]) -> Any:

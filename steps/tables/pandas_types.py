@@ -139,7 +139,8 @@ def pandas_frame(table: Any) -> Any:
     kept: dict[int, Any] = {}
     for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
         entry = entries.get(field.name, _entry(field, ""))
-        if field.name in arrows or _is_arrow_dtype(entry) or _has_nanoseconds(column):
+        is_arrow_dtype = field.name in arrows or str(entry["numpy_type"]).endswith("[pyarrow]")
+        if is_arrow_dtype or _has_nanoseconds(column):
             kept[position] = pd.arrays.ArrowExtensionArray(column)
             table = table.set_column(position, field.name, pa.nulls(len(column)))
             entries.pop(field.name, None)
@@ -152,11 +153,6 @@ def pandas_frame(table: Any) -> Any:
     for position, column in kept.items():
         frame.isetitem(position, column)
     return frame
-
-
-def _is_arrow_dtype(entry: Mapping[str, Any]) -> bool:
-    """Whether pandas kept a column in a type of Arrow (`ArrowDtype`)."""
-    return str(entry["numpy_type"]).endswith("[pyarrow]")
 
 
 def _has_nanoseconds(column: Any) -> bool:
@@ -218,12 +214,10 @@ def whole_table_of(frame: Any) -> Any:
     except ARROW_ERRORS:
         table = _with_maps(_dense(frame))
     for name, column in zip(table.column_names, table.columns, strict=True):
-        if (
-            frame[name].dtype == object
-            and not pa.types.is_map(column.type)
-            and any(word in str(column.type) for word in _FITTED)
-            and not all(map(_is_kept, frame[name], column.to_pylist()))
-        ):
+        if frame[name].dtype != object or pa.types.is_map(column.type):
+            continue
+        may_change = any(word in str(column.type) for word in _FITTED)
+        if may_change and not all(map(_is_kept, frame[name], column.to_pylist())):
             raise _mixed_types_error(name, frame[name])
     return table
 
@@ -268,11 +262,8 @@ def _maps(name: str, cells: list[Any]) -> Any:
         )
     except UnwritableError:
         keys = items = None
-    if (
-        keys is None
-        or keys.null_count
-        or any(len(row) > len({repr(key) for key, _ in row}) for row in rows if row)
-    ):
+    repeats = (len(row) > len({repr(key) for key, _ in row}) for row in rows if row)
+    if keys is None or keys.null_count or any(repeats):
         raise _unwritable(
             name,
             f"column {name!r} cannot be written: its lists hold pairs, as pandas reads a map. The keys need one type"

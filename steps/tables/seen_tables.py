@@ -139,7 +139,6 @@ def array_of(column: Any) -> Any:
 
 def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
     """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
-    names: list[Sequence[str]] = []
     files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
     rows, schemas = 0, list[Any]()
     with contextlib.suppress(OSError, pa.ArrowException, ValueError):
@@ -163,7 +162,6 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
             # A folder such as `country=NO` holds the value of a column.
             keys = dict(part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
             files.append((partial(_parquet_cells if is_parquet else _csv_cells, file), columns, keys))
-            names.append([*columns, *keys])
             rows += count
 
         def parts(wanted: Sequence[str]) -> Iterator[Table]:
@@ -173,11 +171,8 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
                     table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
                 yield table
 
-        return (
-            SeenTable(_all_names(names) or (), lambda: rows, parts, schemas=lambda: schemas)
-            if files
-            else None
-        )
+        names = _all_names([*columns, *keys] for _, columns, keys in files)
+        return SeenTable(names or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
     return None
 
 
