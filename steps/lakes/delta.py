@@ -173,7 +173,6 @@ def _physical(metadata: Mapping[str, object]) -> list[object]:
 
 
 def _partition_test(name: str, kind: Any, wanted: Any) -> Any:
-    """The test of a partition column."""
     if isinstance(wanted, str):
         is_time = pa.types.is_timestamp(kind)
         return pc.field(name) == pa.scalar(wanted).cast(pa.timestamp("us") if is_time else kind).cast(kind)

@@ -50,7 +50,7 @@ class IcebergHistory(History):
         return is_recent and bool(snapshot.summary and snapshot.summary.get("wap.id"))
 
     def _read_earlier_metadata(self) -> None:
-        """It names the files of snapshots that have expired already, and shows other tables in the folder."""
+        """Earlier metadata name the files of expired snapshots, and reveal other tables in the folder."""
         table, static = self._table, import_module("pyiceberg.table").StaticTable
         snapshots = {snapshot.snapshot_id: snapshot for snapshot in table.snapshots()}
         committed = {

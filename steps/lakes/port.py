@@ -202,7 +202,7 @@ class Lake(ABC):
         return pa.concat_tables([schema.empty_table(), *parts])
 
     def is_same(self, other: Lake | None) -> bool:
-        """Whether nobody has changed these rows until another look. Other partitions may have changed."""
+        """Whether another look at the table finds the same files and fields. Other partitions may have changed."""
         return other is not None and (other.files, other._bound()) == (self.files, self._bound())  # noqa: SLF001
 
     def content(self, hashes: Hashes | None = None) -> MeasuredVersion:

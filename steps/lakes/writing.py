@@ -74,10 +74,9 @@ class Mode:
 
 
 class LakeOutput:
-    """One partition of an output whose work has begun. The methods raise `UnwritableError`.
+    """One partition of an output whose work has begun.
 
-    Args:
-        together: the partitions that share one value.
+    The partitions in `together` share one value. The methods raise `UnwritableError`.
     """
 
     def __init__(
@@ -216,7 +215,7 @@ class LakeOutput:
         return with_older_rows(replace(measurement, media_type=measurement.media_type + met), kept=True)
 
     def _require_new_rows(self, lake: Lake, given: ValueSummary) -> None:
-        """Check that the look at the table can have seen some of the step's rows."""
+        """If the step has given rows, this partition or one that shares its value must have taken some."""
         if not given.rows or self._has_taken_rows(lake):
             return
         if any(other._has_taken_rows(other._opened()) for other in self._together):  # noqa: SLF001
@@ -290,6 +289,7 @@ class LakeOutput:
         return within_permit(measurement, seen or lake.seen(lake.files), held, summary)
 
     def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
+        """Old rows must pass the permit's checks, or be a compaction of a version with the same restrictions."""
         try:
             self._checked(UNBOUND, lake)
         except UnwritableError:
@@ -321,6 +321,10 @@ class LakeOutput:
             raise unanswered(WriteRefused, f"the record of {permitted.asset} cannot be read", exc) from exc
 
     def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
+        """Refuse pseudonyms under another key than the previous record names.
+
+        One set of keys has to contain the other. A record without keys passes, unless `must_know`.
+        """
         now, before = self._course.begun(self._held.permitted).pseudonym_keys(), previous.pseudonym_keys
         if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
             problem = "no record names the key of their pseudonyms"
@@ -345,7 +349,7 @@ class LakeOutput:
         return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
 
     def _files_met(self, lake: Lake) -> str:
-        """The same for the files. They can have columns that the schema lacks. Records of earlier releases lack it."""
+        """As `_met`, for the files, which can have more columns than the schema. Earlier releases wrote none."""
         permitted = self._held.permitted
         terms = [self._met(lake), permitted.columns, permitted.withheld_keys, permitted.all_columns]
         terms += [sorted(permitted.ended), self._held.is_strict]

@@ -188,7 +188,7 @@ def _log_state(site: str, answer: SiteAnswer) -> None:
 
 
 def _frame(table: Any) -> Any:
-    """A count stays an integer beside a missing one."""
+    """The table in pandas. Counts stay integers even if one is missing."""
     import pandas as pd
 
     from comity.steps.tables.arrow import pa
@@ -399,7 +399,6 @@ def _pool_and_record(
     states: Mapping[str, SiteAnswer],
     files: dict[str, FiguresFile],
 ) -> Outcome:
-    """Pool the answers, and have the figures and the table recorded."""
     answers = {site: _decoded(site, file, compiled) for site, file in files.items()}
     missing = tuple(site for site in states if site not in files)
     try:

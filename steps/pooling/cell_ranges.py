@@ -60,7 +60,7 @@ class Checker:
         )
 
     def conflicts(self, layer: Layer) -> list[Conflict]:
-        """The conflicts of a layer as it is."""
+        """The conflicts among the cells that a layer would give exactly."""
         comparisons = self._comparisons(Candidate(layer, self._context))
         conflicts = [conflict for comparison in comparisons for conflict in comparison.conflicts(layer.exact)]
         return _pressing(conflicts, layer.exact, self._known(layer))

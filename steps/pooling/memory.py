@@ -230,6 +230,10 @@ class Memory:
         return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))
 
     def _admits(self, entry: Entry) -> bool:
+        """Whether the entry's ledger still exists, the memory has room, and no layer since the draft conflicts.
+
+        An entry with `let_go` is compared with no layer.
+        """
         if not self.has_ledger(entry.memory, entry.ledger):
             return False
         if self.is_full:

@@ -33,8 +33,8 @@ def output_form(asset: str, media_type: str, plan: Plan, sources: Mapping[str, s
 def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermForm] = ()) -> None:
     """Refuse a permit that restricts figures: they cannot lose a column or a person afterwards.
 
-    Args:
-        met: the obligations that were applied to the rows behind the figures.
+    The step must be staged and not kept apart, with all columns. Its only obligations may be value obligations in
+    `met`, which were applied to the rows behind the figures.
     """
     answer = course.answer
     if answer.way != "staged" or answer.apart:
@@ -56,8 +56,7 @@ def record(
 ) -> tuple[str, FiguresFile]:
     """Have the node record figures, without their size, rows or duration.
 
-    Returns:
-        The id of the version, and its file as it may be stored: sealed, if policy seals it.
+    Returns the id of the version, and its file as it may be stored: sealed, if policy seals it.
     """
     begun, digest, seal = course.begun(output), file.digest.hex(), b""
     for heading, key in begun.sealed.items():

@@ -108,9 +108,7 @@ def is_query(value: object) -> bool:
 
 @shows_no_value
 def arrow_table(value: object) -> Table:
-    """Convert a value to an Arrow table.
-
-    Row numbers in an index are left out.
+    """Convert a value to an Arrow table, without the row numbers in an index.
 
     Raises:
         UnwritableError: the value is not a table, its columns do not have distinct text names, its index holds data,
@@ -148,11 +146,7 @@ def arrow_table(value: object) -> Table:
 
 
 def _require_known_to_arrow(value: Any) -> None:
-    """Check the types of a data frame of polars. Arrow would get the addresses of Python objects, not their values.
-
-    Raises:
-        UnwritableError: Arrow has no type for a column.
-    """
+    """Refuse the types that only polars has. Arrow would get the addresses of Python objects, not their values."""
     polars: Any = sys.modules.get("polars")
     if polars is None or not isinstance(value, polars.DataFrame):
         return
@@ -217,11 +211,8 @@ def not_held(schema: Any, form: Format) -> UnwritableError:
 def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds | None = None) -> object:
     """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
 
-    Args:
-        bounds: limits for a table that somebody else made.
-
     Raises:
-        UnwritableError: the bytes are no such table, or it is larger than it may be.
+        UnwritableError: the bytes are no such table, or it exceeds `bounds`.
     """
     with parsing(form):
         if form == "csv":
@@ -315,7 +306,6 @@ def _check_size(size: int, bounds: ReadBounds) -> None:
 
 
 def column_names(table: Any) -> list[str]:
-    """The names of a table's columns, in their order."""
     return [str(name) for name in (table.column_names if isinstance(table, pa.Table) else table.columns)]
 
 
@@ -333,13 +323,9 @@ def parsing(form: Format) -> Generator[None]:
 
 
 def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
-    """Check that the columns of a table have distinct names that are text.
+    """Raise `UnwritableError` unless the names of columns are distinct strings that UTF-8 can hold.
 
-    Args:
-        recorded: the names are for a record, which cannot hold every name.
-
-    Raises:
-        UnwritableError: the message names the column and what to do.
+    With `recorded`, they must also fit into a record: none is empty or too long, and there are not too many.
     """
     places: dict[object, int] = {}
     for place, name in enumerate(names, 1):
@@ -359,7 +345,6 @@ def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
 
 
 def _name_problem(name: object, *, recorded: bool) -> str:
-    """Why a column cannot have a name; empty if it can."""
     if not isinstance(name, str):
         kind = type(name).__name__
         return f"is called {name!r}, which is not a string ({kind}): set df.columns = df.columns.map(str)"

@@ -52,9 +52,7 @@ class Batches:
 class Source:
     """A value that gives its table in batches.
 
-    Attributes:
-        read: gives the rows of some columns, or of all for None. A reader of Arrow can do this once.
-        again: whether `read` can be called more than once.
+    `read` takes the names of some columns, or None for all. Without `again`, it can be called only once.
     """
 
     read: Callable[[Sequence[str] | None], Iterator[Table]]
@@ -161,11 +159,7 @@ def whole(table: Table | Batches) -> Table:
 
 
 def returned(value: object) -> Table | Batches:
-    """The table that a step returned, in batches if it is large.
-
-    Raises:
-        UnwritableError: as `arrow_table`.
-    """
+    """The table that a step returned, in batches if it is large. Raises as `arrow_table`."""
     source = source_of(value)
     if source is None:
         return arrow_table(value)

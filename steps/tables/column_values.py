@@ -48,8 +48,7 @@ class Column:
 def columns_in_memory(value: Any, *, unchanging: bool = False) -> Iterator[Column]:
     """The columns of the tables in a value. Nothing is computed or consumed, so a lazy table has none.
 
-    Args:
-        unchanging: whether the columns have to keep their cells if somebody changes the value.
+    With `unchanging`, the columns keep their cells if somebody changes the value.
     """
     kind = kind_of_class(value.__class__)
     if isinstance(value, pd.DataFrame | pd.Series):

@@ -264,11 +264,7 @@ def _quotes_all_names(data: bytes) -> bool:
 
 
 def table_csv(table: Any) -> bytes:
-    """An Arrow table as CSV.
-
-    Raises:
-        UnwritableError: a column has an empty name.
-    """
+    """An Arrow table as CSV, with the quotes that tell its types. Raises as `csv_bytes`."""
     if _AS_WRITTEN in (table.schema.metadata or {}):
         # Its texts may stand for numbers, too.
         return with_quotes(csv_bytes(pandas_frame(table)), quoted_in(table))
@@ -286,11 +282,7 @@ def table_csv(table: Any) -> bytes:
 
 
 def data_frame(data: bytes) -> Any:
-    """A CSV file as a pandas data frame, with the types that its quotes tell. The others are guessed.
-
-    Raises:
-        ValueError: it is no table, see `cells`.
-    """
+    """A CSV file in pandas, with the types that its quotes tell. The others are guessed. Raises as `cells`."""
     names = column_names(data)
     frame = _guessed_frame(data, names)
     quoted, bare = _quote_counts(data, len(names))
@@ -444,8 +436,7 @@ def _texts(data: bytes, width: int, positions: Sequence[int], missing: Sequence[
 def _exact_values(texts: Any, *, surely: bool) -> Any:
     """A column of decimals or times from its texts; None if they are neither.
 
-    Args:
-        surely: numbers are decimals. Otherwise they are decimals only if floats would round them.
+    Without `surely`, numbers are decimals only if floats would round them.
     """
     with contextlib.suppress(InvalidOperation):
         numbers = [None if text is None else Decimal(text) for text in texts.to_pylist()]

@@ -256,7 +256,6 @@ def _encoding_of(data: bytes, settings: CsvSettings) -> str:
 
 
 def _is_text(data: bytes, encoding: str) -> bool:
-    """Whether all bytes are letters in an encoding."""
     decoder = codecs.getincrementaldecoder(encoding)()
     try:
         for start in range(0, len(data), _DECODED_BYTES):
@@ -344,7 +343,7 @@ def _with_separator(file: _File, above: int, separator: str) -> _File:
 
 
 def _refuse_letter(file: _File) -> NoReturn:
-    """Say where the first byte is that is no letter, and how to mend it."""
+    """Refuse the file, naming the first byte that its encoding cannot decode, and the remedy."""
     line, row = next((numbered for numbered in file.rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST]))
     column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
     text = file.text().read()
@@ -360,7 +359,6 @@ def _refuse_letter(file: _File) -> NoReturn:
 
 
 def _uniform_bytes(table: _Table) -> bytes:
-    """The table in the one form."""
     sink = io.BytesIO()
     text = io.TextIOWrapper(sink, "utf-8", newline="")
     needed = csv.writer(text, lineterminator="\n")
@@ -394,16 +392,9 @@ def _quoted(table: _Table, data: bytes) -> list[str]:
 
 
 def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
-    """The table with its numbers as programs write them: a decimal point, and no signs between thousands.
+    """The uniform `data` with decimal points and no signs between thousands, and the columns that have changed.
 
-    Also returns the columns that have changed.
-
-    Args:
-        data: the table in the one form.
-        decimal: the decimal sign; "" if it is not known.
-
-    Raises:
-        UnwritableError: the decimal sign is not known, and a column of numbers would change.
+    If `decimal` is empty, the sign is unknown, and a column of numbers that would change is refused.
     """
     names = csv_cells.column_names(data)
     before = texts = csv_cells.cells(data, names, names)

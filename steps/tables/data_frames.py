@@ -174,11 +174,6 @@ def in_one(tables: Sequence[Table]) -> Table:
 
 @shows_no_value
 def _select_columns(table: Any, columns: Sequence[str]) -> Any:
-    """Some columns of a table of Arrow or pandas, in the given order.
-
-    Raises:
-        UnwritableError: the table has no such column.
-    """
     names = list(table.columns if isinstance(table, (pd.DataFrame, ParquetTable)) else table.column_names)
     if missing := [name for name in columns if name not in names]:
         raise unwritable(
@@ -191,11 +186,6 @@ def _select_columns(table: Any, columns: Sequence[str]) -> Any:
 
 @shows_no_value
 def _joined(tables: Sequence[Table]) -> Table:
-    """The tables of several partitions as one, in this order.
-
-    Raises:
-        UnwritableError: a column has different types in them.
-    """
     if not tables:
         return pa.table({})
     try:
@@ -213,11 +203,7 @@ def _joined(tables: Sequence[Table]) -> Table:
 
 
 def _require_kept(column: Any, kind: Any) -> None:
-    """Check that a column has its values in a type that Arrow chose for several tables.
-
-    Raises:
-        ArrowException: bytes would replace text, or floats would round decimals.
-    """
+    """Raise `ArrowInvalid` if the common type of several tables would turn text into bytes, or round decimals."""
     if pa.types.is_decimal(column.type) and pa.types.is_floating(kind):
         if not column.cast(kind).cast(column.type).equals(column):
             raise pa.ArrowInvalid("rounded")
@@ -239,7 +225,6 @@ def _polars_frame(table: Table) -> Any:
 
 
 def _classes_in(annotation: object) -> Iterator[object]:
-    """The classes in an annotation, however deep."""
     yield typing.get_origin(annotation) or annotation
     for argument in typing.get_args(annotation):
         yield from _classes_in(argument)

@@ -75,11 +75,7 @@ def plain_table(table: Table) -> Table:
 
 @shows_no_value
 def table_digest(table: Table) -> TableDigest:
-    """The digest of a table.
-
-    Raises:
-        UnwritableError: a column is of a type that the form does not have.
-    """
+    """The digest of a table. Raises as `plain_table`."""
     digest, size = _hashed(table, hashlib.sha256())
     return TableDigest(digest.hex(), size)
 
@@ -242,11 +238,7 @@ class LargeDigest:
         self._threads.shutdown(cancel_futures=True)
 
     def through(self, tables: Iterable[Table]) -> Iterator[Table]:
-        """The rows in groups, in the types that the form has.
-
-        Raises:
-            UnwritableError: a value cannot be held in these types.
-        """
+        """The rows in groups, in the types that the form has. Raises as `plain_table`."""
         for group in steps(tables):
             plain = plain_table(group)
             self.rows += plain.num_rows

@@ -65,11 +65,7 @@ def marked_as(table: Any, relation: Any) -> Any:
 
 
 def require_whole_in_arrow(relation: Any) -> None:
-    """Check that the values of all columns of a relation arrive unchanged in Arrow.
-
-    Raises:
-        UnwritableError: the values of a column would change.
-    """
+    """Raise `UnwritableError` if the values of a relation's column would change in Arrow."""
     for name, kind in zip(relation.columns, relation.types, strict=True):
         if lost := _lossy_type(kind):
             words = f"the column {name!r} is of type {kind}, of which a part would be lost"

@@ -24,8 +24,7 @@ FORMATS: Final[dict[str, Format]] = {"parquet": "parquet", "csv": "csv"}
 class UnwritableError(ComityError):
     """A value cannot be brought within its permit, or is not a table that can be written or read.
 
-    Attributes:
-        cause: a stable code with parameters.
+    `cause` has a stable code with parameters.
     """
 
     def __init__(self, cause: TermForm) -> None:

@@ -20,10 +20,7 @@ _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 class OpenFile:
     """A file that stays open as long as anybody uses it. If somebody changes it meanwhile, it cannot be read further.
 
-    Attributes:
-        handle: its descriptor.
-        changed_ns: the time of its last change when it was opened.
-        size: its bytes at that time.
+    `handle` is its descriptor. `changed_ns` and `size` (bytes) are those at the time of opening.
     """
 
     def __init__(self, path: Path | int) -> None:
@@ -51,11 +48,7 @@ class OpenFile:
         return FileView(self)
 
     def digest(self) -> str:
-        """SHA-256 (hex) of the file.
-
-        Raises:
-            OSError: the file cannot be read, or was changed.
-        """
+        """SHA-256 (hex) of the file. Raises as `FileView.read`."""
         hashing, view = hashlib.sha256(), self.view()
         while part := view.read(PART_BYTES):
             hashing.update(part)

@@ -54,12 +54,9 @@ _KINDS_SHOWN: Final = 8
 
 
 def check_index(index: Any) -> None:
-    """Check that the index of a data frame holds only row numbers, which are not kept.
+    """Raise `UnwritableError` unless an index has no names and holds only row numbers, which are not kept.
 
     After filtering, sorting and joining, the row numbers can be in any order.
-
-    Raises:
-        UnwritableError: the index has names, or holds anything else.
     """
     if any(name is not None for name in index.names):
         why = "has names"
@@ -108,7 +105,6 @@ def _dense(frame: Any) -> Any:
 
 
 def schema_metadata(schema: Any) -> dict[bytes, bytes]:
-    """The metadata of a schema; empty if there is none."""
     metadata: dict[bytes, bytes] | None = schema.metadata
     return metadata or {}
 
@@ -223,11 +219,7 @@ def whole_table_of(frame: Any) -> Any:
 
 
 def _with_maps(frame: Any) -> Any:
-    """A data frame that Arrow cannot convert by itself. pandas reads a map as a list of pairs, which is a map again.
-
-    Raises:
-        UnwritableError: a column that Arrow cannot convert is no map.
-    """
+    """Convert a data frame whose lists of pairs were maps. Any other column that Arrow rejects is refused."""
     maps: dict[str, Any] = {}
     for name in frame.columns:
         if (problem := _conversion_error(name, frame[name])) is not None:
@@ -295,7 +287,6 @@ def _is_kept(original: object, kept: object) -> bool:
 
 
 def _conversion_error(name: str, column: Any) -> UnwritableError | None:
-    """The error for a column that Arrow cannot convert; None if it can."""
     try:
         pa.Array.from_pandas(column)
     except UnicodeError:

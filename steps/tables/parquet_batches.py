@@ -57,11 +57,7 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
 
 
 def write_copy(table: Batches, file: BinaryIO) -> None:
-    """Write a large table as quickly as possible, for readers of this process.
-
-    Raises:
-        OSError: the disk refuses.
-    """
+    """Write a large table as quickly as possible, for readers of this process. Raises: OSError."""
     with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
         for group in groups(table.tables, COPY_ROWS, COPY_BYTES):
             writer.write_table(group)
@@ -77,7 +73,6 @@ class ParquetTable:
 
     @property
     def schema(self) -> Any:
-        """The schema of the columns."""
         schema = self._parquet().schema_arrow
         if self.chosen is None:
             return schema
@@ -85,14 +80,12 @@ class ParquetTable:
 
     @property
     def columns(self) -> list[str]:
-        """The names of the columns, in their order."""
         return [str(name) for name in self.schema.names]
 
     def __len__(self) -> int:
         return int(self._parquet().metadata.num_rows)
 
     def select(self, names: Sequence[str]) -> ParquetTable:
-        """The table with some columns, in this order."""
         return ParquetTable(self.file, tuple(names))
 
     def view(self) -> Any:

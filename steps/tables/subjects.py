@@ -19,11 +19,7 @@ NOT_INDEXED: Final = "subjects_not_indexed"
 def subjects_in(
     column: str, names: Sequence[str], rows_of: Callable[[Sequence[str]], Iterable[Table]]
 ) -> Subjects:
-    """The distinct subjects of a table. Rows without a subject are left out.
-
-    Args:
-        names: the columns of the table.
-        rows_of: gives all rows of some columns, in one or more tables.
+    """The distinct subjects of a table with the columns `names`. Rows without a subject are left out.
 
     Raises:
         UnwritableError: the column is missing, has no value, has too many, or has a value that names nobody.
