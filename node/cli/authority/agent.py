@@ -14,7 +14,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_rows
+from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
 from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
 
@@ -58,9 +58,8 @@ def list_agents(at: CommonOptions) -> None:
     own = at.hand().config().member
 
     def cells(row: Any) -> Sequence[object]:
-        newest = next(
-            (entry for entry in row["credentials"] if entry["state"] == "in force"), row["credentials"][0]
-        )
+        in_force = (entry for entry in row["credentials"] if entry["state"] == "in force")
+        newest = next(in_force, row["credentials"][0])
         by = _name(newest["delegators"][0], own) if newest["delegators"] else row["member"]
         today = row["requests_today"] if row["member"] == own else "-"
         return _name(row["agent"], own), _state(newest), by, minute(newest["not_after"]), today
@@ -156,13 +155,8 @@ def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
             f"{agents[0]['agent']} belongs to a partner, and only its organization can suspend or narrow it"
         )
     meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
-    return [
-        row
-        for agent in agents
-        if agent["member"] == own
-        for row in agent["credentials"]
-        if meant in ("", row["coalition"])
-    ]
+    rows = (row for agent in agents if agent["member"] == own for row in agent["credentials"])
+    return [row for row in rows if meant in ("", row["coalition"])]
 
 
 def _owner(at: SigningOptions, key: Path | None) -> Owner:
@@ -311,18 +305,13 @@ def _publish(
     issued = [
         row for agent in _client(at).agents() for row in agent["credentials"] if row["credential"] in new
     ]
-    value: dict[str, Any] = {"agents": agents, "suspensions": reached, "credentials": issued}
-
-    def say(out: Console) -> None:
-        out.print(
-            f"{verb}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now."
-        )
-        for row in issued:
-            out.print(f"  in {row['coalition_name']} it now {_bounds_in_words(row)}")
-        for line in dict.fromkeys(map(_acknowledgement_line, reached)):
-            out.print(f"  {line}")
-
-    show(value, at.as_json, say)
+    show_lines(
+        {"agents": agents, "suspensions": reached, "credentials": issued},
+        at.as_json,
+        f"{verb}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now.",
+        *(f"  in {row['coalition_name']} it now {_bounds_in_words(row)}" for row in issued),
+        *(f"  {line}" for line in dict.fromkeys(map(_acknowledgement_line, reached))),
+    )
     if wait and not all(row["effective"] for row in reached):
         raise typer.Exit(NEGATIVE)
 
@@ -331,9 +320,7 @@ def _acknowledgement_line(row: Any) -> str:
     opening = f"in {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'nobody'}"
     if not row["missing"]:
         return f"{opening}: all members"
-    effect = (
-        "a quorum has it"
-        if row["effective"]
-        else "no quorum has it yet, but this node refuses the agent already"
-    )
-    return f"{opening}; not yet by {', '.join(row['missing'])}: {effect}"
+    opening += f"; not yet by {', '.join(row['missing'])}"
+    if row["effective"]:
+        return f"{opening}: a quorum has it"
+    return f"{opening}: no quorum has it yet, but this node refuses the agent already"

@@ -181,9 +181,8 @@ def issue(
         rows_max=rows_per_answer,
     )
     record, body = issued(hand, options, under=under, key=key, organization_key=at.organization_key)
-    warnings = credential_warnings(hand, body, named=bool(asset or read)) + wider_than_before(
-        hand, previous, body
-    )
+    warnings = credential_warnings(hand, body, named=bool(asset or read))
+    warnings += wider_than_before(hand, previous, body)
     warn(warnings, strict=strict)
     done = hand.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
     value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | done
@@ -253,12 +252,7 @@ def list_credentials(at: ListOptions) -> None:
         lambda credential: (
             credential["subject"],
             " ".join(credential["classes"]),
-            _state_of(credential)
-            + (
-                f", no class {' '.join(credential['classes_unknown'])}"
-                if credential["classes_unknown"]
-                else ""
-            ),
+            _state_of(credential),
             minute(credential["not_after"]),
             credential["subject_kind"],
             " ".join(credential["actions"]),
@@ -269,11 +263,11 @@ def list_credentials(at: ListOptions) -> None:
 
 
 def _state_of(row: CredentialEntry) -> str:
-    """Return the state of a credential, and since when another one replaces it."""
-    if not row["replaced_at"]:
-        return row["state"]
-    state = "" if row["state"] == "replaced" else f"{row['state']}, "
-    return f"{state}replaced since {when(row['replaced_at'])}"
+    state: str = row["state"]
+    if row["replaced_at"]:
+        since = f"replaced since {when(row['replaced_at'])}"
+        state = since if state == "replaced" else f"{state}, {since}"
+    return f"{state}, no class {' '.join(row['classes_unknown'])}" if row["classes_unknown"] else state
 
 
 @command(
@@ -366,15 +360,12 @@ def _counterparts(
     author = hand.organization(at.organization_key, None) if others and signs else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:
-        there = hand.within(counterpart.header.coalition)
-        record = author and revocation_of(
-            replace(author, coalition=counterpart.header.coalition), counterpart, reason
-        )
-        signed += [record] if record else []
-        revocation = record.id.hex() if record else ""
-        rows.append(
-            {"coalition": there.coalition().name, "record": counterpart.id.hex(), "revocation": revocation}
-        )
+        coalition, revocation = counterpart.header.coalition, ""
+        if author is not None:
+            signed.append(revocation_of(replace(author, coalition=coalition), counterpart, reason))
+            revocation = signed[-1].id.hex()
+        name = hand.within(coalition).coalition().name
+        rows.append({"coalition": name, "record": counterpart.id.hex(), "revocation": revocation})
     return rows, signed
 
 

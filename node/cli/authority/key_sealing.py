@@ -39,9 +39,8 @@ def seal(
     hand = hand_of(home, None)
     hand.require_made()
     with work("sealing", as_json=as_json) as shown:
-        done = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home)).seal(
-            place, shown.told
-        )
+        sealer = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home))
+        done = sealer.seal(place, shown.told)
     line = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
     if not (done.changed or done.already or done.problems):
         line = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."
@@ -70,10 +69,11 @@ def unseal(
     from comity.steps.storage.files import sealing_in_place
 
     if backup is None:
-        hand_of(home, None).require_made()
-    secrets = (
-        sealing_secrets_in(backup) if backup is not None else all_secrets(hand_of(home, None).home).values()
-    )
+        hand = hand_of(home)
+        hand.require_made()
+        secrets = list(all_secrets(hand.home).values())
+    else:
+        secrets = sealing_secrets_in(backup)
     if not secrets:
         raise ConfigError(
             f"{backup or 'the node directory'} has no secret for sealed files: name a newer --backup"

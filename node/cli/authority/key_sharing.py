@@ -45,12 +45,12 @@ def share(
     key = (None if new else shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(SECRET_BYTES)
     write_file(out, as_handed(purpose, key), replace=False)
     warn([*_keep(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)], strict=False)
-    lines = (
+    show_lines(
+        {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)},
+        at.as_json,
         f"Wrote {out}: key {key_id(key).hex()} for the purpose {purpose}. Make a new backup of the node.",
         f"Each other owner runs this, and deletes the file: comity key take {word(out.name)}",
     )
-    value = {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)}
-    show_lines(value, at.as_json, *lines)
 
 
 @command(app, "take", "comity key take study.key")
@@ -99,9 +99,8 @@ def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[b
     while file is not None and file.coalition is not None:
         ids.append(file.coalition)
         before = epoch_of(file.epochs[0]).founded_from
-        file = next(
-            (entry.file for entry in joined if any(epoch.id == before for epoch in entry.file.epochs)), None
-        )
+        earlier = (entry.file for entry in joined for epoch in entry.file.epochs if epoch.id == before)
+        file = next(earlier, None)
     return ids
 
 

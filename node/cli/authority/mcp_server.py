@@ -84,18 +84,14 @@ def _chosen(known: Sequence[AgentCredential], purpose: object) -> list[AgentCred
     If none is in force, it is the newest of all: the node says why it does not count, and keeps the call.
     """
     if not known:
-        hint = (
-            "a person delegates to it: comity credential issue --kind agent --public FILE --read PATTERN ..."
-        )
         raise Refused(
-            "credential_missing", "the node knows no credential of an agent for this key", hint=hint
+            "credential_missing",
+            "the node knows no credential of an agent for this key",
+            hint="a person delegates to it: comity credential issue --kind agent --public FILE --read PATTERN ...",
         )
     counting = [row for row in known if row["state"] in ("in force", "replaced")] or [known[0]]
     fitting = sorted(
-        counting,
-        key=lambda credential: bool(
-            purpose and credential["purposes"] and purpose not in credential["purposes"]
-        ),
+        counting, key=lambda row: bool(purpose and row["purposes"] and purpose not in row["purposes"])
     )
     same = (row for row in reversed(fitting) if row["subject"] == fitting[0]["subject"])
     return sorted({row["coalition"]: row for row in same}.values(), key=fitting.index)
@@ -108,35 +104,22 @@ def _schema(kind: type) -> dict[str, Any]:
     return {**top, "$defs": parts} if parts else top
 
 
-def _tools() -> list[types.Tool]:
-    tools: list[types.Tool] = []
-    for name, (arguments, answer) in TOOLS.items():
-        schema = _schema(arguments)
-        hints = types.ToolAnnotations(
-            read_only_hint=name not in _WRITING, destructive_hint=False, open_world_hint=False
-        )
-        description = " ".join(schema.pop("description").split())
-        tools.append(
-            types.Tool(
-                name=name,
-                description=description,
-                input_schema=schema,
-                output_schema=_schema(answer),
-                annotations=hints,
-            )
-        )
-    return tools
-
-
-def _is_zero(name: str, value: object) -> bool:
-    return (name, value) == ("requests_left", 0)
+def _tool(name: str) -> types.Tool:
+    arguments, answer = map(_schema, TOOLS[name])
+    description = " ".join(arguments.pop("description").split())
+    hints = types.ToolAnnotations(
+        read_only_hint=name not in _WRITING, destructive_hint=False, open_world_hint=False
+    )
+    return types.Tool(
+        name=name, description=description, input_schema=arguments, output_schema=answer, annotations=hints
+    )
 
 
 def serve(caller: Caller) -> None:
     """Serve on the standard input and output, until the input ends. That cancels the calls under way."""
 
     async def list_tools(_context: ServerRequestContext[Any], _params: object) -> types.ListToolsResult:
-        return types.ListToolsResult(tools=_tools())
+        return types.ListToolsResult(tools=[_tool(name) for name in TOOLS])
 
     async def call_tool(
         context: ServerRequestContext[Any], params: types.CallToolRequestParams
@@ -162,10 +145,12 @@ def serve(caller: Caller) -> None:
                 cancel.set()
             group.cancel_scope.cancel()
         # Language models read the text, so it leaves out empty fields.
-        text = json_line({name: value for name, value in answer.items() if value or _is_zero(name, value)})
+        shown = {
+            name: value for name, value in answer.items() if value or (name, value) == ("requests_left", 0)
+        }
         failed = answer["outcome"] in ("error", "refuse")
         return types.CallToolResult(
-            content=[types.TextContent(text=text)], structured_content=answer, is_error=failed
+            content=[types.TextContent(text=json_line(shown))], structured_content=answer, is_error=failed
         )
 
     async def run() -> None:

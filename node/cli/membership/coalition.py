@@ -36,7 +36,7 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import Console, show, show_rows
+from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
 from comity.node.cli.terminal.words import short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -356,13 +356,11 @@ def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> Non
     name = word(label(joined[hand.home], list(joined.values())))
     taxonomy = taxonomy_of(file, file.epochs[-1])
     classes = " or ".join(entry.name for entry in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
-    out.print(f"This node has {len(joined)} coalitions now. Commands take this one with --coalition {name}.")
     out.print(
-        f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:"
-    )
-    out.print(
+        f"This node has {len(joined)} coalitions now. Commands take this one with --coalition {name}.",
+        f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:",
         f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/dagster"
-        " --class CLASS"
+        " --class CLASS",
     )
 
 
@@ -400,11 +398,7 @@ def merge(
     merged = merge_copies(copies)
     target = out or files[0]
     changed = replace(merged, made=copies[0].file.made) != copies[0].file
-    value = standing_of(merged) | {
-        "file": str(target),
-        "merged": [str(path) for path in files],
-        "changed": changed,
-    }
+    value = standing_of(merged) | {"file": str(target), "merged": list(map(str, files)), "changed": changed}
     written = changed or target.resolve() != files[0].resolve()
     if written:
         write_coalition(target, merged)
@@ -463,15 +457,11 @@ def roots(
         "fingerprint": fingerprint(pinned).hex(),
         "file": str(out) if out is not None else "",
     }
-    if out is not None:
+    if out is None:
+        show_lines(value, at.as_json, *text.splitlines())
+    else:
         write_file(out, text.encode(), mode=PUBLIC, replace=force)
-
-    def say(console: Console) -> None:
-        lines = text.splitlines() if out is None else (f"Wrote {out}, fingerprint {value['fingerprint']}",)
-        for line in lines:
-            console.print(line)
-
-    show(value, at.as_json, say)
+        show_lines(value, at.as_json, f"Wrote {out}, fingerprint {value['fingerprint']}")
 
 
 @command(app, "list", "comity coalition list", "comity coalition list --json")

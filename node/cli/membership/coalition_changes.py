@@ -60,8 +60,8 @@ def _draft(
     author = hand.organization(at.organization_key, held.coalition)
     file = draft(held, author, now())
     changes, effects = changes_of(file), consequences(hand, file)
-    for sentence in () if at.as_json else effects:
-        Console().print(sentence)
+    if effects and not at.as_json:
+        Console().print(*effects)
     warnings = epoch_warnings(file) if signs else []
     drafted = file
     if signs:
@@ -344,11 +344,9 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
         say_drafted(out_, hand, value)
         if not by_ballot and member != hand.config().member:
             out_.print(
-                f"This coalition has no ballots, so {member} has to sign its own dismissal. If it does not,"
-            )
-            out_.print("the others can go on in a successor coalition:")
-            out_.print(
-                f"  comity coalition succeed {word(hand.home.coalition)} --card CARD --card CARD --home NEW-HOME"
+                f"This coalition has no ballots, so {member} has to sign its own dismissal. If it does not,",
+                "the others can go on in a successor coalition:",
+                f"  comity coalition succeed {word(hand.home.coalition)} --card CARD --card CARD --home NEW-HOME",
             )
 
     show(value, at.as_json, say)

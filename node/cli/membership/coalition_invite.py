@@ -7,7 +7,7 @@ from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, SigningOptions, argument, number, option
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import Console, show_lines
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
@@ -134,12 +134,9 @@ def invite(
             " --purpose research, or --table SAMPLE, or give --policy FILE"
         )
     tables, guesses = proposed_tables(table or [], person or [], approval)
-    founding = (
-        Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy, tables)
-        if name
-        else None
-    )
-    if founding is not None:
+    founding = None
+    if name:
+        founding = Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy, tables)
         founding.say_terms(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, founding, minutes, expect_key, automation)
@@ -148,9 +145,8 @@ def invite(
             "--member is for a new coalition: add --name. To admit one newcomer, leave out --member"
         )
     else:
-        invite_founders(
-            at, founding, member, minutes, expected_fingerprint(at, fingerprint, expect_key), automation
-        )
+        expected = expected_fingerprint(at, fingerprint, expect_key)
+        invite_founders(at, founding, member, minutes, expected, automation)
     if founding is not None and (kept := founding.keep_files()) and not at.as_json:
         Console().print(
             f"To change its rules, edit {kept}, and run: comity policy publish --coalition {word(name)}"
@@ -175,4 +171,4 @@ def fingerprint_of_cards(
     require_distinct(founders)
     fingerprint = founders_fingerprint(card.entry().member() for card in founders)
     value = {"fingerprint": fingerprint.hex(), "members": sorted(card.member for card in founders)}
-    show(value, as_json, lambda out: out.print(in_groups(fingerprint)))
+    show_lines(value, as_json, in_groups(fingerprint))

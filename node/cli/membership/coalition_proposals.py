@@ -103,10 +103,10 @@ def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str
     newest = len(content.epochs) - 1
     held = hand.coalition() if hand.home.coalition.exists() else None
     if content.epochs and (held is None or newest >= len(held.epochs)):
-        advice = (
-            f"nobody has to sign epoch {newest} any more, so there is nothing to propose. Bring it into force"
+        return (
+            f"nobody has to sign epoch {newest} any more, so there is nothing to propose. Bring it into force:"
+            f" comity coalition join {word(file)} --home {hand.home.word}"
         )
-        return f"{advice}: comity coalition join {word(file)} --home {hand.home.word}"
     return "the file has no draft. Make one, for example with `comity policy publish` or `comity coalition admit`"
 
 
@@ -148,14 +148,10 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     for proposal in known:
         if proposal["draft"] != file.draft.id.hex() or proposal["state"] != "withdrawn":
             continue
-        if deed == "sign" and not is_by_ballot(file.draft):
-            # Those who have signed it can sign no other draft, so the others must be able to finish it.
-            warn(
-                [f"{proposal['member']} has withdrawn this draft. It still counts if all sign it"],
-                strict=False,
-            )
-        else:
+        if deed != "sign" or is_by_ballot(file.draft):
             raise ConfigError(f"there is nothing to {deed}: the proposal was withdrawn. {again}")
+        # Those who have signed it can sign no other draft, so the others must be able to finish it.
+        warn([f"{proposal['member']} has withdrawn this draft. It still counts if all sign it"], strict=False)
 
 
 def require_kept(hand: Hand, file: Path) -> None:
@@ -263,6 +259,10 @@ _STATES: Final = {
 }
 
 
+def newcomers_of(proposal: EpochProposal) -> set[str]:
+    return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
+
+
 def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) -> None:
     for proposal in proposals:
         _say_proposal(out, hand, proposal)
@@ -290,7 +290,7 @@ def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
     table(out, ("MEMBER", "ANSWER"), rows, "Nobody has signed.")
     if proposal["state"] == "signing":
         out.print(f"It needs the signatures of {counted(proposal['needed'], 'member')}.")
-        newcomers = {entry["member"] for entry in proposal["changes"] if entry["what"] == "joins"}
+        newcomers = newcomers_of(proposal)
         if beside := newcomers.intersection(proposal["signed"]):
             out.print(f"Signatures of newcomers do not count towards these: {', '.join(sorted(beside))}.")
         if unsigned := newcomers.difference(proposal["signed"]):

@@ -12,7 +12,7 @@ from typing import Any, Final
 import typer
 
 from comity.attestation.authority.authoring import Author
-from comity.node.cli.membership.coalition_proposals import hand_in, require_kept, require_open
+from comity.node.cli.membership.coalition_proposals import hand_in, newcomers_of, require_kept, require_open
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -97,7 +97,7 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
                 (proposal_file(home, bytes.fromhex(entry["draft"])), entry)
                 for entry in replace(hand, home=home, asks=belonging.coalition).reader().proposals()
                 if (is_prefix(name[:63]) and entry["draft"].startswith(name))
-                or (entry["state"] in ("signing", "ballot") and name in _newcomers(entry))
+                or (entry["state"] in ("signing", "ballot") and name in newcomers_of(entry))
             ]
     if not matches:
         raise ConfigError(
@@ -111,7 +111,7 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     ends = time.monotonic() + FILE_WAIT_S
     while not file.exists() and time.monotonic() < ends:
         time.sleep(LOOK_EVERY_S)
-    if name not in _newcomers(proposal):
+    if name not in newcomers_of(proposal):
         return file, ""
     # A raised quorum ends by itself when the number of members changes.
     if others := [c["message"] for c in proposal["changes"] if c["member"] != name and c["what"] != "quorum"]:
@@ -120,10 +120,6 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
             f" comity coalition sign {word(file)}"
         )
     return file, name
-
-
-def _newcomers(proposal: EpochProposal) -> set[str]:
-    return {change["member"] for change in proposal["changes"] if change["what"] == "joins"}
 
 
 def sign_file(
@@ -247,18 +243,12 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
     signed: list[tuple[Hand, CoalitionFile, dict[str, Any]]] = []
     for home, belonging in by_home.items():
         if belonging in meant:
-            rows.append(
-                {
-                    "name": belonging.name,
-                    "coalition": belonging.coalition,
-                    "renewed": False,
-                    "until": 0,
-                    "problem": "",
-                }
-            )
+            row: dict[str, Any] = {"name": belonging.name, "coalition": belonging.coalition}
+            row |= {"renewed": False, "until": 0, "problem": ""}
+            rows.append(row)
             there = replace(hand, home=home, asks=belonging.coalition)
-            with _noting_problem(rows[-1]):
-                signed.append((there, _certified(there, author, days), rows[-1]))
+            with _noting_problem(row):
+                signed.append((there, _certified(there, author, days), row))
     # Nothing is written before the last signature: the key may be in a device that fails.
     for there, file, row in signed:
         with _noting_problem(row):
@@ -267,10 +257,10 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
     def say(out: Console) -> None:
         for row in rows:
             done = "has a new certificate" if row["renewed"] else "keeps its certificate"
-            failure = f"nothing was renewed: {row['problem']}" if row["problem"] else ""
-            out.print(
-                f"{row['name']}: {failure or f'the node {done}, which is valid until ' + when(row['until'])}."
-            )
+            if row["problem"]:
+                out.print(f"{row['name']}: nothing was renewed: {row['problem']}.")
+            else:
+                out.print(f"{row['name']}: the node {done}, which is valid until {when(row['until'])}.")
         if any(row["renewed"] for row in rows):
             out.print("Restart the node. Until then it uses the old certificates.")
 

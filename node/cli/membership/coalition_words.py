@@ -90,13 +90,9 @@ def _signers_awaited(standing: Any) -> str:
 def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
     """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
     for warning in warnings[:most]:
-        where = (
-            f"{warning['file']}:{warning['line']}:{warning['column']}: "
-            if warning["line"]
-            else f"{warning['file']}: "
-        )
+        place = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
         hint = f" ({warning['hint']})" if warning["hint"] else ""
-        out.print(f"{where}warning: {warning['message']} [{warning['code']}]{hint}")
+        out.print(f"{warning['file']}{place}: warning: {warning['message']} [{warning['code']}]{hint}")
     if most is not None and len(warnings) > most:
         out.print(f"{counted(len(warnings) - most, 'more warning')}: comity coalition show FILE --json")
 
@@ -245,9 +241,8 @@ def _recipients(release: Any) -> str:
 
 
 def _approvals(release: Any) -> str:
-    return (", ".join(release["approvals"]) or "-") + (
-        ", for each version" if "each_version" in release else ""
-    )
+    approvers = ", ".join(release["approvals"]) or "-"
+    return f"{approvers}, for each version" if "each_version" in release else approvers
 
 
 # What a draft changes
@@ -288,9 +283,8 @@ def _lines(what: str, value: Any) -> list[str]:
     """Return a value before or after the change, as one line for each part."""
     if value in ("", None):
         return []
-    written = _WRITTEN.get(what)
-    if written is not None:
-        return [written(value)]
+    if what in _WRITTEN:
+        return [_WRITTEN[what](value)]
     if isinstance(value, str):
         return value.splitlines()
     if isinstance(value, list):
@@ -349,10 +343,8 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
         return
     out.print(
         f"Epoch {before + 1} was drafted at {when(started)}. Until all have signed it, work continues under epoch "
-        f"{before}."
-    )
-    out.print(
+        f"{before}.",
         f"Outputs made under epoch {before} between {when(started + late_s)} and now: once epoch {before + 1} is in"
         " force, partners' votes refuse them as inputs until their writers have materialized them again. If an output"
-        " has inputs from the same time, materialize the inputs again first."
+        " has inputs from the same time, materialize the inputs again first.",
     )

@@ -51,19 +51,20 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
         lines += ["No node has to be upgraded.", *renewals]
     else:
         lines.append("No node has to be upgraded or restarted.")
-    lines += _changes(before, after)
+    if after.engines != before.engines:
+        lines += _edition_changes(before, after)
     if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
         lines.append(
             "The newcomers read these rules and all records, and vote on every step that the rules cover. To keep "
             "assets internal, found a further coalition with them instead: comity coalition new"
         )
-    return lines + newly_shared(hand, file) + departures(hand, file)
+    lines += newly_shared(hand, file)
+    staying = {member.id for member in after.members}
+    leaving = [member for member in file.in_force if member not in staying]
+    return lines + [sentence for member in leaving for sentence in _of_departure(hand, member)]
 
 
-def _changes(before: Epoch, after: Epoch) -> list[str]:
-    """The sentences about the editions that a draft upgrades to."""
-    if after.engines == before.engines:
-        return []
+def _edition_changes(before: Epoch, after: Epoch) -> list[str]:
     old, new = (engine_for(epoch.engines, ENGINES)[1] for epoch in (before, after))
     return [change for edition, changes in CHANGES.items() if old < edition <= new for change in changes]
 
@@ -113,26 +114,14 @@ def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: 
     return lines
 
 
-def departures(hand: Hand, file: CoalitionFile) -> list[str]:
-    """The effects of the draft in a file on the data of members that it leaves out, and on this organization."""
-    if file.draft is None or not file.epochs:
-        return []
-    staying = {member.id for member in epoch_of(file.draft).members}
-    leaving = [member for member in file.in_force if member not in staying]
-    return [sentence for member in leaving for sentence in _of_departure(hand, member)]
-
-
 def _of_departure(hand: Hand, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
-    general = [
-        f"{member} writes no new versions. {_STAY}",
-        f"Credentials that {member} issued end, and nobody votes on its intents.",
-    ]
     try:
         known: Any = hand.reader().departure(member)
     except NodeError as exc:
         return [
-            *general,
+            f"{member} writes no new versions. {_STAY}",
+            f"Credentials that {member} issued end, and nobody votes on its intents.",
             f"The node does not answer, so the affected assets and credentials were not counted: {exc.message}.",
         ]
     ends = "ends" if known["credentials"] == 1 else "end"

@@ -189,13 +189,10 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
     )
     if joined.problem:
         tell(at, f"The running node did not take it: {joined.problem}. Restart the node.")
+    elif joined.told:
+        tell(at, "The running node has opened it.")
     else:
-        tell(
-            at,
-            "The running node has opened it."
-            if joined.told
-            else f"Next: comity node start --detach --home {hand.home.word}",
-        )
+        tell(at, f"Next: comity node start --detach --home {hand.home.word}")
     proposed = automation or next(iter(classes_for(member, taxonomy_of(file, file.epochs[-1]), "")), "")
     later = (
         f"comity credential issue --coalition {word(file.name)} --kind automation --node-key --subject {AUTOMATION}"

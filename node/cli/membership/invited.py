@@ -194,18 +194,15 @@ def _checked(
     keys = [k for member in body.members if member.id == inviter.member for k in member.keys]
     is_author = (draft.header.member, draft.header.key) == (inviter.member, key_id(key))
     if compared is None:
-        are_compared = bool(file.epochs) or {member.id for member in body.members} <= {
-            own.member,
-            inviter.member,
-        }
+        founders = {member.id for member in body.members}
+        are_compared = bool(file.epochs) or founders <= {own.member, inviter.member}
     else:
         are_compared = founders_fingerprint(body.members) == compared
+    is_pinned = any(pin.startswith(code.fingerprint) for pin in pins)
     problems = {
         "it has other founders than those whose keys you compare": not are_compared,
         "the code is for a new coalition, and this coalition exists": code.founder and file.epochs,
-        "it does not fit the fingerprint in the code": not any(
-            pin.startswith(code.fingerprint) for pin in pins
-        ),
+        "it does not fit the fingerprint in the code": not is_pinned,
         f"{inviter.member} has not drafted it": not is_author or key not in keys,
         f"{inviter.member} is no member with its key": file.epochs
         and key not in file.keys_of(inviter.member),
@@ -266,9 +263,8 @@ class _Visit:
                     seed_of(code.secret), code.host_key, code.addresses, code.via_key, proxy
                 ) as ask:
                     while True:
-                        answer = unpacked(
-                            await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S), Answer
-                        )
+                        reply = await ask(msgspec.msgpack.encode(request), timeout_s=ANSWER_S)
+                        answer = unpacked(reply, Answer)
                         self.has_answered = True
                         if stage in ("", answer.stage, _GATHERED if answer.founders.members else ""):
                             return answer
@@ -280,10 +276,8 @@ class _Visit:
                 if not (self.has_answered or (stage and request.signature and not is_forgotten)):
                     raise _not_reached(exc) from exc
                 if not is_warned:
-                    warn(
-                        [f"{_not_reached(exc).message}. Trying again{_OR_FILE if request.signature else ''}"],
-                        strict=False,
-                    )
+                    or_file = _OR_FILE if request.signature else ""
+                    warn([f"{_not_reached(exc).message}. Trying again{or_file}"], strict=False)
                 is_warned = True
                 shown.told("Waiting for the inviter's node")
                 await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))

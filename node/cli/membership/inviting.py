@@ -116,11 +116,8 @@ class Founding:
         """Print the terms of all tables, before anybody gets a code."""
         tables = [terms for source in self.policies for terms in source.policy.tables]
         for terms in tables:
-            steps.tell(
-                at,
-                f"Table {terms.name}, for pooled queries:",
-                *(f"  {line}" for line in terms_in_words(terms)),
-            )
+            lines = (f"  {line}" for line in terms_in_words(terms))
+            steps.tell(at, f"Table {terms.name}, for pooled queries:", *lines)
         if tables:
             steps.tell(at, *guesses, absence_tolerated(members))
         warn(guesses if at.as_json else [], strict=False)
@@ -189,12 +186,8 @@ def run_invitation(
         _say_code(at, opened.code, own, opened.via)
         _, request = _await_request(at, {"the newcomer": opened.folder}, until, to_sign=False)
         card = request.newcomer.proven(opened.context)
-        arrived = {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}
-        _stage(
-            at,
-            arrived,
-            f"{card.member} has used the code. It will write assets of {', '.join(card.namespaces)}.",
-        )
+        domains = ", ".join(card.namespaces)
+        _say_arrived(at, card, f"{card.member} has used the code. It will write assets of {domains}.")
         steps.require_compared(at, own, card, expected, f"do you admit {card.member}")
         file, draft = _drafted(hand, author, own, [card], founding)
         _say_draft(at, hand, file, card.member)
@@ -280,8 +273,7 @@ def _await_cards(at: SigningOptions, codes: dict[str, _OpenCode], until: int) ->
                 f"{card.member} has used the code of {name}. Nothing was founded",
                 hint="somebody has copied the code. Invite again, and send the codes over another channel",
             )
-        arrived = {"stage": "arrived", "member": name, "key": card.organization_key.value.hex()}
-        _stage(at, arrived, f"{name} has used its code.")
+        _say_arrived(at, card, f"{name} has used its code.")
     return dict(sorted(cards.items()))
 
 
@@ -368,6 +360,10 @@ def _stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
     steps.tell(at, *lines)
 
 
+def _say_arrived(at: SigningOptions, card: Card, line: str) -> None:
+    _stage(at, {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}, line)
+
+
 def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
     text, key = format_code(code), own.organization_key
     _stage(
@@ -425,8 +421,7 @@ def _await_request(
                 request = noted.request if noted else None
                 if request is None:
                     continue
-                is_ready = bool(request.signature or request.ended) if to_sign else True
-                if is_ready:
+                if not to_sign or request.signature or request.ended:
                     return name, request
             time.sleep(LOOK_EVERY_S)
     raise Refused(
@@ -460,10 +455,8 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
     """
     if request.ended:
         raise Refused("invitation_declined", f"{card.member} has declined. Nothing has changed")
-    key, certificate = (
-        card.organization_key,
-        decoded(request.certificate, f"the certificate of {card.member}"),
-    )
+    key = card.organization_key
+    certificate = decoded(request.certificate, f"the certificate of {card.member}")
     if certificate.header.member != card.member or not drafts.certificate_for(
         [certificate], card.node, card.node_key
     ):

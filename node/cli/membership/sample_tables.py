@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ def proposed_tables(samples: Sequence[str], persons: Sequence[str], approval: st
     if len(persons) not in (0, 1, len(files)):
         raise ConfigError("give --person once for all tables, or once for each --table, in their order")
     text, notes = "", list[str]()
-    for (name, path), person in zip(files.items(), [*(persons or [""])] * len(files), strict=False):
+    for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
         table = _proposed(name, path, person)
         text += _in_toml(name, table, approval)
         if not person:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import show_lines
 
 app = new_app("config", "Check the settings of a node.")
 
@@ -27,15 +27,9 @@ def check(at: CommonOptions) -> None:
         "coalition": checked.coalition is not None,
         "warnings": list(checked.warnings),
     }
-
-    def say(out: Console) -> None:
-        for warning in checked.warnings:
-            out.print(f"warning: {warning}")
-        out.print(
-            f"{hand.home.config} and the files beside it are sound: {checked.config.node},"
-            f" {checked.config.listen or 'no port'}"
-        )
-        if checked.coalition is None:
-            out.print("It belongs to no coalition yet: comity coalition join FILE")
-
-    show(value, at.as_json, say)
+    lines = [f"warning: {warning}" for warning in checked.warnings]
+    listen = checked.config.listen or "no port"
+    lines.append(f"{hand.home.config} and the files beside it are sound: {checked.config.node}, {listen}")
+    if checked.coalition is None:
+        lines.append("It belongs to no coalition yet: comity coalition join FILE")
+    show_lines(value, at.as_json, *lines)

@@ -153,12 +153,9 @@ def _found_own_coalition(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Pa
     home = hand.home
     is_new, folders = home.is_free(), (home.keys, home.tokens, home.path)
     before = {path for folder in folders for path in folder.glob("*")}
+    wanted = replace(wanted, purpose=purpose, require_published_rules=True)
     try:
-        found_coalition(
-            coalition,
-            [(home, replace(wanted, purpose=purpose, require_published_rules=True))],
-            hand.passphrase,
-        )
+        found_coalition(coalition, [(home, wanted)], hand.passphrase)
     except BaseException:
         # A home is whole, or it is missing. Otherwise the next try would find a node there.
         added = {path for folder in folders for path in folder.glob("*")} - before
@@ -193,27 +190,23 @@ def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Devic
     if value["service"]:
         out.print("Or let systemd run it from now on:")
         out.print(f"  sudo systemctl enable --now {word(value['service'])}")
-    out.print("For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.")
     out.print(
-        "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL."
+        "For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.",
+        "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL.",
+        "If you have tables already, begin in audit mode. Steps then run as before, and the node only reports:",
+        "  comity audit-mode start '*/**'",
+        "In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).",
+        "In a Dagster project, add two lines at the end of the definitions:",
+        "  from comity.dagster_bridge import govern",
+        "  defs = govern(defs)",
+        "If a function builds the definitions (@definitions), let it return govern(...) instead.",
+        "Tables that exist already get a record with:",
     )
-    out.print(
-        "If you have tables already, begin in audit mode. Steps then run as before, and the node only reports:"
-    )
-    out.print("  comity audit-mode start '*/**'")
-    out.print("In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).")
-    out.print("In a Dagster project, add two lines at the end of the definitions:")
-    out.print("  from comity.dagster_bridge import govern")
-    out.print("  defs = govern(defs)")
-    out.print("If a function builds the definitions (@definitions), let it return govern(...) instead.")
-    out.print("Tables that exist already get a record with:")
     locations: list[str] = value["locations"]
     if not locations:
         out.print("  comity adopt '*' --file FILE    # the file with your definitions")
     for location in locations:
-        place = (
-            f"--file {word(os.path.relpath(location))}"
-            if location.endswith(".py")
-            else f"--module {location}"
-        )
-        out.print(f"  comity adopt '*' {place}")
+        if location.endswith(".py"):
+            out.print(f"  comity adopt '*' --file {word(os.path.relpath(location))}")
+        else:
+            out.print(f"  comity adopt '*' --module {location}")

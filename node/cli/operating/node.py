@@ -7,6 +7,7 @@ import importlib.util
 import os
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -24,7 +25,7 @@ from comity.node.cli.terminal.options import (
     hand_of,
     option,
 )
-from comity.node.cli.terminal.output import Console, print_json, show
+from comity.node.cli.terminal.output import Console, print_json, show, show_lines
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -221,16 +222,16 @@ def start(
     readiness = Readiness.of_environment(os.environ)
 
     def ready(readiness: Ready) -> None:
-        _collect_later_objects()
+        # The objects of the start stay, so Python need look for garbage only among later ones.
+        gc.freeze()
+        gc.set_threshold(20_000, 20, 20)
         # The log says the same. A full disk or a closed pipe behind the output does not end the node.
         with suppress(OSError):
             _say_ready(_ready_value(readiness), as_json=at.as_json)
 
-    async def run() -> None:
-        await run_node(contents, ready=ready, make_transport=transport_for(contents), readiness=readiness)
-
     try:
-        trio.run(run)
+        transport = transport_for(contents)
+        trio.run(partial(run_node, contents, ready=ready, make_transport=transport, readiness=readiness))
     except KeyboardInterrupt:
         # The interrupt came before the node was ready.
         raise typer.Exit(130) from None
@@ -248,7 +249,7 @@ def stop(at: CommonOptions) -> None:
     hand.require_made()
     was_running = stop_node(hand.home)
     sentence = f"The node of {hand.home.path} {'has stopped' if was_running else 'is not running'}."
-    show({"home": str(hand.home.path), "stopped": was_running}, at.as_json, lambda out: out.print(sentence))
+    show_lines({"home": str(hand.home.path), "stopped": was_running}, at.as_json, sentence)
 
 
 def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
@@ -295,12 +296,6 @@ def transport_for(contents: HomeContents) -> MakeTransport:
     if is_alone and importlib.util.find_spec("libp2p") is None:
         return lambda _house, _handler: NoPeers()
     return libp2p_transport
-
-
-def _collect_later_objects() -> None:
-    """Have Python look for garbage only among objects that are made from now on. Those of the start stay."""
-    gc.freeze()
-    gc.set_threshold(20_000, 20, 20)
 
 
 def _begin_log(home: Home, file: Path | None) -> None:

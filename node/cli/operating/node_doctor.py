@@ -48,8 +48,5 @@ def _say(out: Console, findings: list[DoctorFinding]) -> None:
         out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
         if finding.command and finding.verdict != "ok":
             out.print(Verbatim(f"             {finding.command}"))
-    counted = {
-        verdict: sum(finding.verdict == verdict for finding in findings)
-        for verdict in ("wrong", "warning", "not tried")
-    }
-    out.print(", ".join(f"{count} {verdict}" for verdict, count in counted.items()) + ".")
+    verdicts: list[str] = [finding.verdict for finding in findings]
+    out.print(", ".join(f"{verdicts.count(kind)} {kind}" for kind in ("wrong", "warning", "not tried")) + ".")

@@ -11,7 +11,7 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import CommonOptions, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines
+from comity.node.cli.terminal.output import Console, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, when
 from comity.node.clock import DAY_S
@@ -130,16 +130,13 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
         with work("removing records", as_json=at.as_json):
             compacted = prune_stopped(home, store, planned)
     value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}
-
-    def say(out: Console) -> None:
-        done = "Removed." if planned.records else "There was nothing to remove."
-        out.print(f"{done} The store has {value['store_bytes'] / MIB:.1f} MiB now.")
-        if not compacted:
-            out.print(
-                "The disk has too little room to make the file smaller. New records fill the free space in it."
-            )
-
-    show(value, at.as_json, say)
+    done = "Removed." if planned.records else "There was nothing to remove."
+    lines = [f"{done} The store has {value['store_bytes'] / MIB:.1f} MiB now."]
+    if not compacted:
+        lines.append(
+            "The disk has too little room to make the file smaller. New records fill the free space in it."
+        )
+    show_lines(value, at.as_json, *lines)
 
 
 def _say(out: Console, value: dict[str, Any]) -> None:

@@ -37,9 +37,8 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
         old = {key_of(version): version for version in client.out_of_date("store")}
         old_files = _look_in(store.absolute(), client, old)
     due = [held for held in old_files if not held.doubt and (held.places() or not held.version.is_deleted)]
-    elsewhere = {key for key, version in old.items() if not version.is_deleted} - {
-        key_of(held.version) for held in old_files
-    }
+    here = {key_of(held.version) for held in old_files}
+    elsewhere = {key for key, version in old.items() if not version.is_deleted} - here
     value: dict[str, Any] = {
         "versions": [
             {"asset": v.asset, "partition": v.partition, "generation": v.generation, "files": held.places()}

@@ -76,9 +76,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     with _library_errors(name), work("searching files", as_json=at.as_json) as shown:
         if removes:
             old, history = history.remove(shown.told), opened()
-        withheld = [
-            column_as_written(name) for newest in versions[:1] for name in newest.get("columns_withheld", [])
-        ]
+        withheld = list(map(column_as_written, versions[0].get("columns_withheld", []) if versions else ()))
         search = Search(history, permits, withheld, frozenset(() if removes else old))
         findings = search.findings(shown.told)
     codes = {term.code for permitted in permits for term in permitted.obligations}
@@ -137,7 +135,7 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
     permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
     for version in versions[:1]:
         # Without today's classes, only the recorded columns are known to be permitted.
-        columns = [] if permits else version["columns"]
+        columns = [] if permits else [column_as_written(name) for name in version["columns"]]
         withheld = version.get("columns_withheld", []) if permits else []
         keys = "".join(column_key(name).hex() for name in withheld)
         terms = [
@@ -145,11 +143,7 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
             for term in version.get("obligations", [])
             if term["code"] != WITHOUT_CLASS
         ]
-        permits.append(
-            PermittedOutput(
-                version["asset"], "", "restrict", list(map(column_as_written, columns)), not keys, terms, keys
-            )
-        )
+        permits.append(PermittedOutput(version["asset"], "", "restrict", columns, not keys, terms, keys))
     if not permits:
         raise ConfigError(f"--asset: {asset} has no record, and no policy permits it. Name the table's asset")
     return permits

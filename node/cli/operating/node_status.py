@@ -113,9 +113,9 @@ def _is_reached(status: NodeStatus, until: str) -> bool:
         return False
     if status.get("undecidable"):
         return False
-    return bool(
-        status["quorum_reachable"] if until == "quorum" else status["reachable"] == len(status["members"])
-    )
+    if until == "quorum":
+        return status["quorum_reachable"]
+    return status["reachable"] == len(status["members"])
 
 
 def _wait_reason(status: NodeStatus, until: str) -> str:
@@ -203,10 +203,8 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         out.print(
             f"{status['member']} is not a member of {status['coalition_name']} in epoch"
             f" {status['epoch']}. Its node shows"
-            " and exports what it has, and takes part in no decision."
-        )
-        out.print(
-            "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE"
+            " and exports what it has, and takes part in no decision.",
+            "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE",
         )
         return
     out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
@@ -272,12 +270,9 @@ def _say_misbehaviour(out: Console, member: str, misbehaviour: Misbehaviour, *, 
     proofs = misbehaviour["proofs"]
     rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
     held = "1 proof is held" if misbehaviour["count"] == 1 else f"{misbehaviour['count']} proofs are held"
-    without = (
-        ""
-        if counted or rules == "two_histories"
-        else "; its votes do not count towards a quorum until the next configuration version"
-    )
-    out.print(f"{member} has provably contradicted itself ({rules}): {held}{without}.")
+    if not counted and rules != "two_histories":
+        held += "; its votes do not count towards a quorum until the next configuration version"
+    out.print(f"{member} has provably contradicted itself ({rules}): {held}.")
     if "two_histories" in misbehaviour:
         out.print(f"{misbehaviour['two_histories']}.")
     first = short(proofs[0]["id"])

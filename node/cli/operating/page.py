@@ -6,7 +6,7 @@ from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions, flag
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import show_lines
 
 app = new_app()
 
@@ -27,12 +27,6 @@ def page(
     """
     hand = at.hand()
     link = (hand.reader() if look_only else hand.operator()).page_link()
-
-    def say(out: Console) -> None:
-        out.print(link["link"])
-        does = (
-            "it can only look" if link["role"] == "reader" else "it can look, and submit what is signed there"
-        )
-        out.print(f"Open it within {link['seconds']} seconds. It works for one browser, once; {does}.")
-
-    show(link, at.as_json, say)
+    does = "it can only look" if link["role"] == "reader" else "it can look, and submit what is signed there"
+    advice = f"Open it within {link['seconds']} seconds. It works for one browser, once; {does}."
+    show_lines(link, at.as_json, link["link"], advice)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
@@ -21,7 +21,6 @@ from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.spelling import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.audit_mode_file import Observed
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
     from comity.node.signing.hand import Hand
 
@@ -29,6 +28,8 @@ app = new_app("audit-mode", "Audit mode: let assets run as before, and see what 
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
+_WORDING: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
+"""Assets share an entry of the report if these fields agree in all their reasons."""
 _END: Final = "comity audit-mode end "
 _DOCTOR: Final = "Run `comity node doctor`"
 STARTING_S: Final = 30.0
@@ -52,7 +53,7 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     This is in force at once, without a restart. The node signs a record of it, which `comity audit` shows. Partners
     see nothing of these steps, and their outputs have no lineage.
     """
-    _change(at, patterns, lambda observed, pattern: observed.start(pattern), begins=True)
+    _change(at, patterns, begins=True)
 
 
 @command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
@@ -62,12 +63,10 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     Enforce the inputs of an asset first, and materialize them: an enforced step reads no governed input without
     lineage.
     """
-    _change(at, patterns, lambda observed, pattern: observed.end(pattern), begins=False)
+    _change(at, patterns, begins=False)
 
 
-def _change(
-    at: CommonOptions, patterns: list[str], change: Callable[[Observed, str], Observed], *, begins: bool
-) -> None:
+def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
     from comity.node.client.audit_mode_file import read_observed
     from comity.node.home.config import read_config
     from comity.node.home.home import read_noted, write_observed
@@ -79,7 +78,7 @@ def _change(
     observed = before = read_observed(home.path)
     wholes = [whole_pattern(text, member=member, domains=domains, of_everybody=True) for text in patterns]
     for pattern in wholes:
-        observed = change(observed, pattern)
+        observed = observed.start(pattern) if begins else observed.end(pattern)
     if observed != before:
         write_observed(home, observed)
     problem = _sign_change(hand) if home.governed.exists() else ""
@@ -186,7 +185,7 @@ def say_report(out: Console, report: ObservationReport) -> None:
     alike: defaultdict[str, list[list[ObservationEntry]]] = defaultdict(list)
     for _, entries in groupby(report["observations"], key=lambda entry: entry["asset"]):
         listed = list(entries)
-        alike[repr([_grouping_key(entry) for entry in listed])].append(listed)
+        alike[repr([_WORDING(entry) for entry in listed])].append(listed)
     for group in sorted(alike.values(), key=lambda group: _rank(group[0])):
         _say_assets(out, group)
     if left_open := report.get("left_open"):
@@ -207,12 +206,6 @@ def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
 def _rank(listed: Sequence[ObservationEntry]) -> int:
     """The place of an asset in the report, by the worst outcome of its newest run."""
     return min((_ORDER.index(row["outcome"]) for row in listed if row["in_newest"]), default=len(_ORDER))
-
-
-def _grouping_key(entry: ObservationEntry) -> Sequence[object]:
-    """An entry of the report: one reason, and the assets that share it with the same advice."""
-    fields: dict[str, object] = dict(entry)
-    return [fields[name] for name in ("outcome", "message", "in_newest", "outdated", "readers", "advice")]
 
 
 def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:

@@ -56,14 +56,12 @@ def propose_rules(
     lacking: dict[str, str] = {}
     if ruled and tables:
         source = read_policy(folder / POLICY_FILE)
-        texts = additions(source.policy, tables)
+        entries, rule = additions(source.policy, tables)
+        if entries:
+            lacking[str(folder / POLICY_FILE)] = entries
         # A policy without a Cedar file gets the rule by itself.
-        texts = texts if source.rules_path.suffix != ".toml" else (texts[0], "")
-        lacking = {
-            str(path): text
-            for path, text in zip((folder / POLICY_FILE, source.rules_path), texts, strict=True)
-            if text
-        }
+        if rule and source.rules_path.suffix != ".toml":
+            lacking[str(source.rules_path)] = rule
     files, notable = proposed_files(tables, {name for entry in read.values() for name in entry.read})
     return {
         "written": list(map(str, write_missing(folder, files))),
@@ -114,8 +112,7 @@ def say_proposals(out: Console, value: dict[str, Any]) -> None:
             out.print("because the first entry that matches an asset applies:")
         else:
             out.print(f"These entries need a rule. Add it to {path}:")
-        for line in ["", *text.splitlines(), ""]:
-            out.print(line)
+        out.print("", *text.splitlines(), "")
     if value["additions"]:
         out.print("If your node runs with these rules, bring the change into force:")
         out.print(f"  comity policy publish --policy {word(str(value['policy']))}")

@@ -35,7 +35,6 @@ from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.attestation.policy.guard import LintProblem
     from comity.attestation.policy.obligation_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
@@ -182,18 +181,20 @@ def lint_policy(
         "problems": [asdict(problem) for problem in problems],
     }
 
-    show(
-        value, at.as_json, lambda out: _say_linted(out, value, problems, has_entries=file.suffix != ".cedar")
-    )
+    show(value, at.as_json, lambda out: _say_linted(out, value, has_entries=file.suffix != ".cedar"))
     if errors or (strict and (problems or names)):
         raise typer.Exit(NEGATIVE)
 
 
-def _say_linted(
-    out: Console, value: dict[str, Any], problems: Sequence[LintProblem], *, has_entries: bool
-) -> None:
+def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> None:
     say_warnings(out, value["names"])
-    _say_problems_and_obligations(out, Path(value["file"]), problems, value["obligations"])
+    for problem in value["problems"]:
+        hint = f" ({problem['hint']})" if problem["hint"] else ""
+        place = f"{value['file']}:{problem['line']}:{problem['column']}"
+        out.print(f"{place}: {problem['severity']}: {problem['message']} [{problem['code']}]{hint}")
+    for row in value["obligations"]:
+        assets = f"the assets of {row['pattern']} that it matches" if row["pattern"] else "its assets"
+        out.print(f"{row['rule']}, for {assets}: {row['message']}")
     say_left_open(out, value["left_open"])
     out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
     if has_entries:
@@ -295,28 +296,10 @@ def try_policy(
         raise typer.Exit(NEGATIVE)
 
 
-def _say_problems_and_obligations(
-    out: Console, rules: Path, problems: Sequence[LintProblem], obligations: Sequence[dict[str, Any]]
-) -> None:
-    """Print the problems of rules, and what their obligations count."""
-    for problem in problems:
-        hint = f" ({problem.hint})" if problem.hint else ""
-        place = f"{rules}:{problem.line}:{problem.column}"
-        out.print(f"{place}: {problem.severity}: {problem.message} [{problem.code}]{hint}")
-    for obligation in obligations:
-        assets = (
-            f"the assets of {obligation['pattern']} that it matches"
-            if obligation["pattern"]
-            else "its assets"
-        )
-        out.print(f"{obligation['rule']}, for {assets}: {obligation['message']}")
-
-
 def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:
     """Print with which members and with which dbt project a policy was compared."""
     if members is not None:
-        listed = ", ".join(members)
-        out.print(f"Its patterns were compared with the assets of these members: {listed}.")
+        out.print(f"Its patterns were compared with the assets of these members: {', '.join(members)}.")
     else:
         out.print("No members are known here, so the patterns were not compared with their assets.")
         out.print("Name their cards (--card FILE), or the node directory of a member (--home DIR).")

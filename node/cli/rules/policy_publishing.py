@@ -20,7 +20,7 @@ from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.client import NodeError
 from comity.node.client.governance_forms import DraftForm
@@ -77,11 +77,8 @@ def publish_project(
     with work("checking the rules", as_json=at.as_json):
         sources, before = read_policies(files), policies_of(held, held.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
-        staying = [
-            NamedPolicy(*pair)
-            for pair in before.items()
-            if pair[0] not in [source.name for source in sources]
-        ]
+        replaced = {source.name for source in sources}
+        staying = [NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced]
         policies, assets = [*sources, *staying], known_assets(at)
         form, effects = draft_of(policies, classes), list[AssetChange]()
         for source in sources:
@@ -102,8 +99,6 @@ def publish_project(
         "coalition": held.name,
         "policies": [policy.name for policy in policies],
         "changes": changes,
-    }
-    value |= {
         "assets": list(map(asdict, effects)),
         "warnings": [],
         "outdated": [],
@@ -112,21 +107,17 @@ def publish_project(
     }
     if not changes:
         value["epoch"] = epoch - 1
-        show(value, at.as_json, lambda out: out.print("These rules are in force already."))
+        show_lines(value, at.as_json, "These rules are in force already.")
         return
     doubts += newly_shared(hand, draft)
     doubts += (
         f"{change.asset} loses a protection ({'; '.join(change.lost)})" for change in effects if change.lost
     )
+    members, taxonomy = known_members(hand.home.path, (), at.coalition), taxonomy_of(held, held.epochs[-1])
     value["warnings"] = [
-        *name_warnings(
-            files,
-            taxonomy_file,
-            known_members(hand.home.path, (), at.coalition),
-            taxonomy_of(held, held.epochs[-1]),
-        ),
+        *name_warnings(files, taxonomy_file, members, taxonomy),
         *misspelt_assets(files, assets),
-        *warnings_of(sources, classes or taxonomy_of(held, held.epochs[-1]), draft.draft),
+        *warnings_of(sources, classes or taxonomy, draft.draft),
     ]
     value |= {"epoch": epoch, "outdated": outdated_by(hand, form)}
     if not at.as_json:
@@ -167,12 +158,8 @@ def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[st
             f"there is no {path}: run the command in your project, or name a file with --policy"
         )
     if len(held.in_force) > 1 and _own_coalitions(hand):
-        return [path], [
-            (
-                f"The partners would get {path}, which may be for your own coalition."
-                f" Keep theirs in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
-            )
-        ]
+        cure = f"Keep theirs in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
+        return [path], [f"The partners would get {path}, which may be for your own coalition. {cure}"]
     return [path], []
 
 
@@ -186,13 +173,11 @@ def _foreseen(
         with suppress(NodeError):
             if versions := newest_lineage(hand.reader(), asset):
                 answer = hand.reader().explain_under(draft, same_step(asset.removeprefix(own), versions))
-                read = (
-                    versions[0],
-                    *(version for version in versions if version["actuation"] in versions[0]["inputs"]),
-                )
+                newest = versions[0]
+                read = [newest, *(other for other in versions if other["actuation"] in newest["inputs"])]
                 columns = [column_as_written(name) for version in read for name in version["columns"]]
                 permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
-                written = [column_as_written(name) for name in versions[0]["columns"]]
+                written = [column_as_written(name) for name in newest["columns"]]
                 forecasts += (AssetForecast(asset, columns, permitted, written) for permitted in permits[:1])
     return forecasts
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -50,30 +50,20 @@ def grouped(
 
 def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
     """Print the result of a trial at the member `own`."""
-
-    def terms(listed: Sequence[dict[str, Any]]) -> list[TermForm]:
-        return [TermForm(**term) for term in listed]
-
-    if trial["differences"]:
-        table(
-            out,
-            ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"),
-            (
-                (
-                    own_name(difference["asset"], own),
-                    difference["decided"],
-                    difference["foreseen"],
-                    _columns(difference),
-                    len(difference["decisions"]),
-                    short(difference["decisions"][0]),
-                    "the draft does not cover it"
-                    if difference["foreseen"] == "ungoverned"
-                    else _why(terms(difference["causes"]), terms(difference["causes_gone"])),
-                )
-                for difference in trial["differences"]
-            ),
-            "",
+    rows = [
+        (
+            own_name(difference["asset"], own),
+            difference["decided"],
+            difference["foreseen"],
+            _columns(difference),
+            len(difference["decisions"]),
+            short(difference["decisions"][0]),
+            _why(difference),
         )
+        for difference in trial["differences"]
+    ]
+    if rows:
+        table(out, ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"), rows, "")
     for group in trial["unjudged"]:
         count = counted(len(group["decisions"]), "decision")
         out.print(f"{count} cannot be judged again: {group['message'] or group['code']} [{group['code']}]")
@@ -88,6 +78,9 @@ def _columns(difference: dict[str, Any]) -> str:
     return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
 
 
-def _why(causes: Sequence[TermForm], gone: Sequence[TermForm]) -> str:
-
-    return "; ".join([*map(with_columns, causes), *(f"no longer: {with_columns(cause)}" for cause in gone)])
+def _why(difference: dict[str, Any]) -> str:
+    if difference["foreseen"] == "ungoverned":
+        return "the draft does not cover it"
+    causes = [with_columns(TermForm(**cause)) for cause in difference["causes"]]
+    causes += [f"no longer: {with_columns(TermForm(**cause))}" for cause in difference["causes_gone"]]
+    return "; ".join(causes)

@@ -22,7 +22,7 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import Console, show, show_lines, tell
+from comity.node.cli.terminal.output import Console, show_lines, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
@@ -171,27 +171,19 @@ def _agree_to_all(
     problem = _why_in_vain(hand, credential, whole, lacking) if lacking and lacking == before else ""
     done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
     who = "every member" if to == "*" else to
-
-    def say(console: Console) -> None:
-        if problem:
-            console.print(f"Signed {signed.id.hex()}")
-            console.print(f"It changes nothing: {problem}.")
-        else:
-            console.print(
-                f"{author.member} agrees that {who} gets copies of {whole}. Record {signed.id.hex()}"
-            )
-        if to == "*" and not problem:
-            console.print(
-                "  If the data cross into another coalition, that includes the members there that policy allows."
-            )
-        for need in lacking:
-            console.print(f"  still missing: {need.message}")
-        if not lacking:
-            console.print(
-                "  the next run that materializes or reads the asset writes the copy, if nothing else is missing"
-            )
-
-    show(done, at.as_json, say)
+    lines = [f"{author.member} agrees that {who} gets copies of {whole}. Record {signed.id.hex()}"]
+    if problem:
+        lines = [f"Signed {signed.id.hex()}", f"It changes nothing: {problem}."]
+    elif to == "*":
+        lines.append(
+            "  If the data cross into another coalition, that includes the members there that policy allows."
+        )
+    lines += [f"  still missing: {need.message}" for need in lacking]
+    if not lacking:
+        lines.append(
+            "  the next run that materializes or reads the asset writes the copy, if nothing else is missing"
+        )
+    show_lines(done, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -282,26 +274,23 @@ def _deliver_each(
         raise ConfigError("a person answers for a version, not the organization: give --key and --credential")
     if out is not None and len(rows) > 1:
         raise ConfigError("--out holds one record: name the version with --version, and the member with --to")
-    first = ReleaseForm(rows[0].get("version", ""), rows[0]["to"])
+    asset, to = rows[0]["asset"], rows[0]["to"]
+    first = ReleaseForm(rows[0].get("version", ""), to)
     before = hand.bridge().releasable(first).causes
     done = [hand.deliver(next(records), out, publish=out is None)]
     lacking = hand.bridge().releasable(first).causes
-    problem = (
-        _why_in_vain(hand, credential, rows[0]["asset"], lacking) if lacking == before and not out else ""
-    )
+    problem = _why_in_vain(hand, credential, asset, lacking) if lacking == before and not out else ""
     done += [hand.deliver(record, None) for record in (() if problem else records)]
     ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
-    lines = [
-        f"{verb} {in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{verb} {len(ids):,} copies."
-    ]
-    lines += [f"  still missing: {need}" for need in missing] or [f"  {until_copied(rows[0]['asset'])}"] * (
-        verb == "Approved"
-    )
-    value = done[0] | {"asset": rows[0]["asset"], "to": rows[0]["to"], "lacking": missing, "problem": problem}
+    subject = f"{in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
+    lines = [f"{verb} {subject}", *(f"  still missing: {need}" for need in missing)]
+    if problem:
+        lines = [f"Signed {ids[0]}", f"It changes nothing: {problem}."]
+    elif verb == "Approved" and not missing:
+        lines.append(f"  {until_copied(asset)}")
+    value = done[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
-    show_lines(
-        value, at.as_json, *([f"Signed {ids[0]}", f"It changes nothing: {problem}."] if problem else lines)
-    )
+    show_lines(value, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
 

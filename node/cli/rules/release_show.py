@@ -65,20 +65,16 @@ def show_result(
         out.print("", part.title, *part.notes)
         if part.rows:
             table(out, list(map(_cell, part.columns)), (list(map(_cell, row)) for row in part.rows), "")
-    if not parts:
-        out.print(
-            f"The rows are not shown any more: {kept['ended']}."
-            if kept["ended"]
-            else "To see the rows, add --key and --credential."
-        )
+    if not parts and kept["ended"]:
+        out.print(f"The rows are not shown any more: {kept['ended']}.")
+    elif not parts:
+        out.print("To see the rows, add --key and --credential.")
 
 
 def _cell(text: str | None) -> str:
     """A cell that cannot be taken for a missing value, for two cells, or for the name of an asset."""
     if text is None:
         return "NULL"
-    return (
-        json_line(text).replace("_u-", "_u\\u002d")
-        if _DOUBTFUL.search(text) or not is_visible(text)
-        else text
-    )
+    if _DOUBTFUL.search(text) or not is_visible(text):
+        return json_line(text).replace("_u-", "_u\\u002d")
+    return text

@@ -42,15 +42,10 @@ def chosen(
     if version and len({row.get("version") for row in fits}) > 1:
         raise ConfigError(f"several ids begin with {version}: give more digits")
     if not by_recipient:
-        why = [f"{in_words(row)} is {row['state']}: {what_next(row)}" for row in fits[-1:]]
-        raise ConfigError(
-            "nothing was signed, because "
-            + (
-                why[0]
-                if why
-                else "no such version waits at this node: see `comity release list` at its writer"
-            )
-        )
+        why = "no such version waits at this node: see `comity release list` at its writer"
+        if fits:
+            why = f"{in_words(fits[-1])} is {fits[-1]['state']}: {what_next(fits[-1])}"
+        raise ConfigError(f"nothing was signed, because {why}")
     # The first shows whether a signature helps, so it is one that lacks the most.
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
