@@ -31,9 +31,9 @@ async def _statement_of(service: Service, intent: bytes) -> Statement | None:
         return None
     digest, requests = asked.body.code.digest, core.coalitions.agent_requests
     if asked.member == core.identity.member:
-        request = (
-            await service.call(lambda: requests.with_statement(digest)) if requests is not None else None
-        )
+        if requests is None:
+            return None
+        request = await service.call(requests.with_statement, digest)
         return request.statement if request is not None else None
     try:
         frame = decode_answer(await service.answer_of(asked.member, encode_frame(AskStatementFrame(intent))))

@@ -34,10 +34,8 @@ def challenge_for(core: CoalitionCore, request: AskChallengeFrame) -> RecordsFra
     if request.certificate:
         from comity.node.core.tpm_wrapping import wrapped
 
-        named, blob = (
-            tpm_named(request.certificate, request.key),
-            wrapped(request.certificate, request.key, secret),
-        )
+        named = tpm_named(request.certificate, request.key)
+        blob = wrapped(request.certificate, request.key, secret)
         body = Challenge(salt=NO_SALT, nonce=sha256(secret), tpm=named, wrapped=blob)
     return RecordsFrame(records=(core.identity.author.write("challenge", body, core.clock.now()).encoded(),))
 

@@ -293,8 +293,7 @@ class CoalitionCore(BaseCore):
             answer = decode_answer(payload)
             vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
         except DecodeError:
-            self.request(VoterAbstained(member, ask, "answer_unreadable"))
-            return
+            answer = vote = None
         if vote is not None and vote.header.kind == "vote":
             self.request(VoteArrived(ask, vote))
         elif isinstance(answer, DeclineFrame):
@@ -405,7 +404,7 @@ class CoalitionCore(BaseCore):
         held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
         arrived = {record.id: record for record in (*admission.admitted, *held) if record is not None}
         heads: list[Head] = []
-        if kept or arrived:
+        if arrived:
             durable = durable or any(record.is_adverse() for record in admission.admitted)
             heads = list(heads_among(self.holdings, self.coalition, arrived.values()))
             with self.store.batch(durable=durable):
@@ -546,7 +545,7 @@ class CoalitionCore(BaseCore):
         for past in past_intents(self.store, self.holdings, self.identity.author):
             offered, asked = tuple(record.record for record in past.offered), past.asked
             last = max(asked, default=0)
-            self.request(IntentFiled(past.intent.record, offered, last, len(asked), past.together))
+            self.request(IntentFiled(past.intent.record, offered, last, len(asked), past.state.together))
             count += 1
         return count
 

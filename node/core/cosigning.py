@@ -31,10 +31,7 @@ LOGS_MAX: Final = NOTES_MAX
 
 def certificates(core: CoalitionCore, node: str | None = None) -> list[NodeCertificate]:
     """The certificates of all nodes or of one, of any time, the oldest first."""
-    records = sorted(
-        core.holdings.every(NodeCertificate),
-        key=lambda certificate: (certificate.header.at, certificate.header.number),
-    )
+    records = sorted(core.holdings.every(NodeCertificate), key=lambda r: (r.header.at, r.header.number))
     return [record.body for record in records if node in (None, record.body.node)]
 
 
@@ -50,10 +47,12 @@ def proofs_of_two_histories(
     """The valid proofs about logs of this coalition, each with the first of its checkpoints."""
     proofs = core.holdings.every(Misbehaviour)
     known = certificates(core) if proofs else []
-    valid = (
-        (proof, shown) for proof in proofs if (shown := with_two_histories(proof.body, known)) is not None
-    )
-    return [(proof, shown) for proof, shown in valid if is_in(shown.checkpoint.origin, core.coalition)]
+    valid: list[tuple[VerifiedRecord[Misbehaviour], SignedCheckpoint]] = []
+    for proof in proofs:
+        shown = with_two_histories(proof.body, known)
+        if shown is not None and is_in(shown.checkpoint.origin, core.coalition):
+            valid.append((proof, shown))
+    return valid
 
 
 def seen(core: CoalitionCore) -> tuple[bytes, ...]:

@@ -166,8 +166,7 @@ class UnpublishedNews:
 
     def add(self, news: News) -> None:
         """Add news. Only the newest head of each slot is kept."""
-        for record in news.records:
-            self._records[record] = None
+        self._records.update(dict.fromkeys(news.records))
         for head in news.heads:
             self._heads.pop((head.asset, head.partition), None)
             self._heads[head.asset, head.partition] = head
@@ -181,10 +180,7 @@ class UnpublishedNews:
         heads = tuple(self._heads.values())[:NOTICE_HEADS_MAX]
         for record in records:
             del self._records[record]
-        while True:
-            data = encode_notice(Notice(self._coalition, records, heads))
-            if len(data) <= NOTICE_BYTES_MAX:
-                break
+        while len(data := encode_notice(Notice(self._coalition, records, heads))) > NOTICE_BYTES_MAX:
             heads = heads[: len(heads) // 2]
         for head in heads:
             del self._heads[head.asset, head.partition]

@@ -68,12 +68,8 @@ def lost_to_ask_for(core: CoalitionCore, peer: str) -> Lost | None:
 def voted_on(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
     """The intents that the store lacks, and that own votes among some records name. Rows of a report need them."""
     headers = (record.header for record in map(decode_record, records))
-    named = {
-        i
-        for header in headers
-        if (header.kind, header.member) == ("vote", core.identity.member)
-        for i in header.subject[:1]
-    }
+    votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))
+    named = {intent for vote in votes for intent in vote.subject[:1]}
     return tuple(sorted(named - core.store.holds(named)))[:LOST_RECORDS_MAX]
 
 

@@ -311,7 +311,8 @@ class OwnLog:
             if not self.origin or self.is_set_back or self._leads_to(signed_note.checkpoint):
                 continue
             origin, key = signed_note.checkpoint.origin, signed_note.certificate.key
-            if origin < self.origin if key == present else present in keys[keys.index(key) :]:
+            is_earlier_log = origin < self.origin if key == present else present in keys[keys.index(key) :]
+            if is_earlier_log:
                 # The node signs nothing while the log of another coalition is set back.
                 with suppress(Refused):
                     self._note_loss(signed_note.checkpoint)
@@ -327,12 +328,10 @@ class OwnLog:
     def _span(self, origin: str) -> tuple[int, int]:
         """The position of a log's first leaf, and the number of its leaves in the store."""
         ends = [*(row.first for row in self.logs[1:]), self._store.leaf_count()]
-        spans = (
-            (row.first, end - row.first)
-            for row, end in zip(self.logs, ends, strict=True)
-            if row.origin == origin
-        )
-        return next(spans, (0, 0))
+        for row, end in zip(self.logs, ends, strict=True):
+            if row.origin == origin:
+                return row.first, end - row.first
+        return 0, 0
 
     def _leads_to(self, checkpoint: Checkpoint) -> bool:
         first, held = self._span(checkpoint.origin)
@@ -347,13 +346,8 @@ class OwnLog:
         if not any(other.get("log") == origin and int(other.get("signed", 0)) >= size for other in noted):
             log.warning("records_lost", log=origin, signed=size)
             loss: dict[str, Parameter] = {"log": origin, "signed": size, "root": checkpoint.root.hex()}
-            write_control(
-                self._store,
-                self._author,
-                self._clock.now(),
-                "records_lost",
-                loss | {"held": self._span(origin)[1]},
-            )
+            loss["held"] = self._span(origin)[1]
+            write_control(self._store, self._author, self._clock.now(), "records_lost", loss)
 
 
 def _parsed_note(data: bytes) -> Note | None:

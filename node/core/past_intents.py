@@ -16,7 +16,7 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.tally import Undecided, VoteRecord, countable, tally
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.tracked_intent import UNDECIDED, Standing, TrackedIntent, pause_after
-from comity.node.core.intent_state import decode_state
+from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow
 from comity.protocol.bodies.execution import Ask, Intent, Permit, Refusal, Vote
@@ -35,15 +35,12 @@ class PastIntent:
     Attributes:
         offered: the records that came with it.
         own: the records about it that this node wrote.
-        together: whether the outputs of the intent have to be made together or not at all.
-        declined: as in `IntentState`.
     """
 
     intent: VerifiedRecord[Intent]
     offered: tuple[AnyRecord, ...]
     own: tuple[AnyRecord, ...]
-    together: bool
-    declined: dict[str, str]
+    state: IntentState
 
     @property
     def asked(self) -> dict[int, VerifiedRecord[Ask]]:
@@ -82,11 +79,11 @@ def past_intent(store: Store, holdings: Holdings, author: Author, intent_id: byt
         intent=intent,
         offered=past.offered,
         after=max(asked, default=0),
-        together=past.together,
+        together=past.state.together,
         standing=cast(Standing, row.status),
         asks=len(asked),
         backoff=pause_after(len(asked)),
-        declined=past.declined,
+        declined=past.state.declined,
     )
     if row.status not in ("permitted", "refused"):
         tracked.ask = asked.get(tracked.after)
@@ -145,8 +142,7 @@ def _load_intent(
             *((ticket,) if ticket is not None else ()),
         ),
         own=tuple(record for record in about if _is_of_node(record, holdings, author)),
-        together=state.together,
-        declined=state.declined,
+        state=state,
     )
 
 

@@ -108,14 +108,14 @@ def _answer(
         case FetchFrame():
             # Epochs travel in pages, where their order is known.
             records = (record for record in core.store.get(request.ids) if record.header.kind != "epoch")
-            return RecordsFrame(records=_within_frame(core, records))
+            return _records_frame(core, records)
         case FeedFrame():
             return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
         case AskAnswerFrame():
             return request if admitted else RequestWithRecords(request.records, None)
         case HeadFrame():
             head = head_records(core, request.asset, request.partition, request.realm or PRODUCTION)
-            return RecordsFrame(records=_within_frame(core, head))
+            return _records_frame(core, head)
         case OfferFrame():
             return RequestWithRecords(request.records, encode_frame(RecordsFrame()))
         case AskVotesFrame():
@@ -134,7 +134,7 @@ def _answer(
 
 
 def _regained(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
-    return RecordsFrame(records=_within_frame(core, lost_records(core, peer, lost)))
+    return _records_frame(core, lost_records(core, peer, lost))
 
 
 def _vote(
@@ -215,7 +215,7 @@ def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
     return PageFrame(own + read.to_bytes(_COUNT_BYTES), position=0, epochs=tuple(page), more=more)
 
 
-def _within_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> tuple[bytes, ...]:
+def _records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
     chosen: list[bytes] = []
     size = 0
     for record in records:
@@ -226,7 +226,7 @@ def _within_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> tuple
         if size > FRAME_RECORDS_BYTES_MAX:
             break
         chosen.append(data)
-    return tuple(chosen)
+    return RecordsFrame(records=tuple(chosen))
 
 
 def head_records(

@@ -93,17 +93,16 @@ def carried_over(
     now: int,
 ) -> str:
     """`revoked` or `suspended` if a credential's own record of that may be lost; otherwise empty."""
-    matches = [
-        (record, target)
-        for link in _with_earlier_keys(holdings, credential)
-        for record, target in taken.get(link.body.key, ())
-        if not isinstance(record.body, Suspension) or now < record.body.until
-        if target.id == credential.id
-        or _applies(restores, record, target, link, is_earlier=link is not credential)
-    ]
-    if not matches or any(target.id == credential.id for _, target in matches):
-        return ""
-    return "revoked" if any(isinstance(record.body, Revocation) for record, _ in matches) else "suspended"
+    state = ""
+    for link in _with_earlier_keys(holdings, credential):
+        for record, target in taken.get(link.body.key, ()):
+            if isinstance(record.body, Suspension) and now >= record.body.until:
+                continue
+            if target.id == credential.id:
+                return ""
+            if _applies(restores, record, target, link, is_earlier=link is not credential):
+                state = "revoked" if isinstance(record.body, Revocation) else state or "suspended"
+    return state
 
 
 def _with_earlier_keys(

@@ -84,7 +84,7 @@ class Service:
     """
 
     def __init__(self, core: CoalitionCore, runner: Runner) -> None:
-        self._core = core
+        self.core = core
         self._runner = runner
         self._transport: Transport | None = None
         # An event is kept while a task waits for it, and the lock of a peer while the peer has requests.
@@ -127,7 +127,7 @@ class Service:
         lane = LANE.set(self)
         try:
             only = {"only_feed": peer in self.ended, "only_epochs": peer in self.former}
-            answer = await self.call(lambda: answer_peer(self._core, payload, peer, **only))
+            answer = await self.call(lambda: answer_peer(self.core, payload, peer, **only))
             if isinstance(answer, RequestWithRecords):
                 answer = await self._answer_after(answer, payload, peer)
         finally:
@@ -150,7 +150,7 @@ class Service:
 
         def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
             try:
-                result, own = function(*args, **kwargs), _drained(self._core)
+                result, own = function(*args, **kwargs), _drained(self.core)
                 # Each core may leave work for those after it.
                 others = (other for other in (*self.beside, self) if self.beside and other.core.has_work)
                 return result, [(self, own), *((other, _drained(other.core)) for other in others)]
@@ -171,10 +171,6 @@ class Service:
             service._carry(messages)  # noqa: SLF001  # an object of this class
         return result
 
-    @property
-    def core(self) -> CoalitionCore:
-        return self._core
-
     def all(self) -> list[Service]:
         """The services of all coalitions of this node."""
         return [self, *self.beside]
@@ -184,7 +180,7 @@ class Service:
 
     def reachable(self) -> frozenset[str]:
         """The members that could vote now in any coalition of this node, its own among them."""
-        return frozenset({self._core.identity.member}).union(*(other.connected() for other in self.all()))
+        return frozenset({self.core.identity.member}).union(*(other.connected() for other in self.all()))
 
     async def wait_for(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
         """Wait until `done` is true, at most `wait_s` and `WAIT_S_MAX`. `done` runs in the worker's thread."""
@@ -206,8 +202,8 @@ class Service:
         Args:
             realm: the realm of the work that reads the asset. A preview sees its own version beside production's.
         """
-        writer = await self.call(lambda: self._core.holdings.epoch.writer_of(asset))
-        if writer is not None and writer != self._core.identity.member:
+        writer = await self.call(lambda: self.core.holdings.epoch.writer_of(asset))
+        if writer is not None and writer != self.core.identity.member:
             await self.fetch_head_from(asset, partition, self._names_of(writer), realm)
 
     async def fetch_head_from(
@@ -227,7 +223,7 @@ class Service:
             name = await self._take_from([node], encode_frame(FetchFrame(ids=ids)))
             if name is not None:
                 await self._fetch_authorities(name)
-            if await self.call(lambda: all(self._core.holdings.peek(i) is not None for i in ids)):
+            if await self.call(lambda: all(self.core.holdings.peek(i) is not None for i in ids)):
                 return True
         return False
 
@@ -257,11 +253,7 @@ class Service:
         """
 
         async def ask(name: PeerName, answered: trio.Event) -> None:
-            data = await self.ask_peer(
-                name, encode_frame(FetchFrame(ids=wanted[:FETCH_IDS_MAX])), PULL_TIMEOUT_S
-            )
-            if data is not None:
-                await self._take_records(name, data)
+            await self._take_from([name], encode_frame(FetchFrame(ids=wanted[:FETCH_IDS_MAX])))
             answered.set()
 
         wanted = await self.call(missing)
@@ -302,11 +294,9 @@ class Service:
 
     def _feeding(self) -> frozenset[PeerName]:
         """The nodes that governance records are pulled from: all that are connected, and of a member."""
-        return (
-            self._transport.connected() - self.former
-            if self._transport is not None
-            else frozenset[PeerName]()
-        )
+        if self._transport is None:
+            return frozenset()
+        return self._transport.connected() - self.former
 
     async def set_ended(self, ended: Mapping[PeerName, int]) -> None:
         """Set the peers whose certificate has ended. A peer that has a new one is asked again for what waits."""
@@ -333,7 +323,7 @@ class Service:
             for task in (self._wake, self._watch_peers, self._maintain):
                 self._start(task)
             try:
-                await self.call(lost_since, self._core)
+                await self.call(lost_since, self.core)
                 task_status.started()
                 await self._failed.wait()
             finally:
@@ -366,9 +356,9 @@ class Service:
                     self._start(self._send_ask, message)
                 case OutgoingOffer():
                     for member in message.members:
-                        self._start(self._send_offer, member, message.frame)
+                        self._start(self.answer_of, member, message.frame)
 
-    def _start(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
+    def _start(self, function: Callable[..., Awaitable[object]], *args: object) -> None:
         """Start a task whose calls are in the lane of this coalition."""
         if self._nursery is not None:
             lane = LANE.set(self)
@@ -392,9 +382,9 @@ class Service:
                 # Other members are asked first, so that they judge at the same time as this node.
                 within_s = votes_wait_s(asked.attached)
                 for member in asked.members:
-                    if member != self._core.identity.member:
+                    if member != self.core.identity.member:
                         nursery.start_soon(self._ask_member, member, asked.ask.id, frame, within_s)
-                if self._core.identity.member in asked.members:
+                if self.core.identity.member in asked.members:
                     nursery.start_soon(self._ask_self, asked)
         finally:
             self._asking -= 1
@@ -403,18 +393,16 @@ class Service:
                 self._idle = trio.Event()
 
     async def _ask_self(self, asked: OutgoingAsk) -> None:
-        await self.unharmed(
-            self._core.identity.node, lambda: self.call(lambda: self._core.vote_for_self(asked))
-        )
+        await self.unharmed(self.core.identity.node, lambda: self.call(self.core.vote_for_self, asked))
 
     async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
         for name in self._names_of(member):
             data = await self.ask_peer(name, frame, within_s)
             if data is not None:
-                receive = partial(self._core.receive_answer, member, ask, data)
+                receive = partial(self.core.receive_answer, member, ask, data)
                 await self.unharmed(name, partial(self.call, receive))
                 return
-        await self.unharmed(member, lambda: self.call(self._core.tick))
+        await self.unharmed(member, lambda: self.call(self.core.tick))
 
     async def unharmed(self, whose: str, work: Callable[[], Awaitable[object]]) -> None:
         """Process data from another member. If that raises an unexpected exception, log it and go on.
@@ -434,11 +422,6 @@ class Service:
             raise
         except Exception:
             log.exception("peer_unbearable", peer=whose)
-
-    async def _send_offer(self, member: str, frame: bytes) -> None:
-        for name in self._names_of(member):
-            if await self.ask_peer(name, frame, PULL_TIMEOUT_S) is not None:
-                return
 
     async def ask_peer(self, name: PeerName, payload: bytes, timeout_s: float) -> bytes | None:
         """The answer of a node; None if it gives none."""
@@ -460,7 +443,7 @@ class Service:
             return encode_frame(ProblemFrame(code="frame_wrong", detail=str(exc)[:200]))
         if brought.answer is not None:
             return brought.answer
-        answer = await self.call(lambda: answer_peer(self._core, payload, peer, admitted=True))
+        answer = await self.call(lambda: answer_peer(self.core, payload, peer, admitted=True))
         return (
             encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, RequestWithRecords) else answer
         )
@@ -476,14 +459,14 @@ class Service:
         position = 0
         try:
             while position < len(records):
-                position = await self.call(admit_few, self._core, records, position, name)
+                position = await self.call(admit_few, self.core, records, position, name)
         finally:
-            await self.call(self._core.tell_news)
+            await self.call(self.core.tell_news)
 
     async def _take_records(self, name: PeerName, data: bytes) -> None:
         async def taken() -> None:
             try:
-                answer = await self.call(lambda: decode_answer(data))
+                answer = await self.call(decode_answer, data)
                 if isinstance(answer, RecordsFrame):
                     await self._admit(name, answer.records)
             except DecodeError as exc:
@@ -527,7 +510,7 @@ class Service:
 
     async def _greet(self, name: PeerName) -> None:
         """Look at deferred intents again, because a node of a member has become reachable."""
-        up = partial(self._core.members_up, (member_of(name),))
+        up = partial(self.core.members_up, (member_of(name),))
         await self.unharmed(name, partial(self.call, up))
 
     async def _pull(self, name: PeerName) -> None:
@@ -537,17 +520,17 @@ class Service:
     async def _pull_pages(self, name: PeerName) -> None:
         """Pull the governance records of a peer page by page, to the end or up to `PAGES_PER_ROUND_MAX` pages."""
         for _ in range(PAGES_PER_ROUND_MAX):
-            payload = await self.call(lambda: feed_request(self._core, name))
+            payload = await self.call(feed_request, self.core, name)
             data = await self.ask_peer(name, payload, PULL_TIMEOUT_S)
             if data is None:
                 return
             try:
-                page = await self.call(self._core.open_page, data)
+                page = await self.call(self.core.open_page, data)
                 await self._admit(name, page.records)
-                if not await self.call(close_page, self._core, name, page):
+                if not await self.call(close_page, self.core, name, page):
                     await self._fetch_authorities(name)
-                    await self.call(end_round, self._core, member_of(name), page)
-                    self.read_to_end[member_of(name)] = self._core.clock.now()
+                    await self.call(end_round, self.core, member_of(name), page)
+                    self.read_to_end[member_of(name)] = self.core.clock.now()
                     return
             except DecodeError as exc:
                 log.warning("page_unreadable", peer=name, detail=str(exc))
@@ -557,7 +540,7 @@ class Service:
     async def _regain(self, name: PeerName, until: float) -> None:
         """Fetch records of this organization that the store has lost, in the time between two pulls."""
         while trio.current_time() < until:
-            lost = await self.call(lost_to_ask_for, self._core, name)
+            lost = await self.call(lost_to_ask_for, self.core, name)
             if lost is None:
                 return
             data = await self.ask_peer(name, encode_frame(FeedFrame(lost=lost)), PULL_TIMEOUT_S)
@@ -566,37 +549,35 @@ class Service:
                 if not isinstance(answer, RecordsFrame):
                     return
                 await self._admit(name, answer.records)
-                if intents := await self.call(voted_on, self._core, answer.records):
+                if intents := await self.call(voted_on, self.core, answer.records):
                     await self._take_from([name], encode_frame(FetchFrame(ids=intents)))
-                await self.call(note_regained, self._core, name, lost, answer.records)
+                await self.call(note_regained, self.core, name, lost, answer.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
                 return
 
     async def _fetch_authorities(self, name: PeerName) -> None:
         """Ask a peer for the authorities that parked records wait for."""
-        wanted = await self.call(lambda: self._core.holdings.authorities_wanted()[:64])
+        wanted = await self.call(lambda: self.core.holdings.authorities_wanted()[:64])
         if wanted:
-            data = await self.ask_peer(name, encode_frame(FetchFrame(ids=wanted)), PULL_TIMEOUT_S)
-            if data is not None:
-                await self._take_records(name, data)
+            await self._take_from([name], encode_frame(FetchFrame(ids=wanted)))
 
     async def _maintain(self) -> None:
         """Let the store do its maintenance between writes. Otherwise one of the writes would have to wait for it."""
         while True:
             await trio.sleep(MAINTAIN_EVERY_S)
-            await self.call(self._core.maintain)
+            await self.call(self.core.maintain)
 
     async def _wake(self) -> None:
         """Call `tick` at the times that the core asks for, and never earlier: an early tick would change nothing."""
         while True:
             self._woken = trio.Event()
-            now = self._core.clock.seconds()
+            now = self.core.clock.seconds()
             delay = (self._wakes[0] if self._wakes else math.inf) - now
             if delay <= 0:
                 while self._wakes and self._wakes[0] <= now:
                     heapq.heappop(self._wakes)
-                await self.unharmed("this node", lambda: self.call(self._core.tick))
+                await self.unharmed("this node", lambda: self.call(self.core.tick))
                 continue
             # The wall clock and the clock of the deadlines differ. If time is left after this wait, the loop waits
             # again.

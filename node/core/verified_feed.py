@@ -53,8 +53,8 @@ class VerifiedFeed:
     def __init__(self, store: Store, coalition: bytes, author: Author) -> None:
         self._store = store
         self._coalition = coalition
-        self._secret = hmac.digest(author.salt_key, _SECRET, "sha256")
-        self._digest = hmac.new(self._secret, coalition, "sha256")
+        secret = hmac.digest(author.salt_key, _SECRET, "sha256")
+        self._digest = hmac.new(secret, coalition, "sha256")
         self.count = 0
 
     def known(self) -> list[tuple[bytes, bytes]]:

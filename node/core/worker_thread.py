@@ -42,7 +42,6 @@ class _Call:
     function: Callable[[], Any]
     token: trio.lowlevel.TrioToken
     task: trio.lowlevel.Task
-    result: outcome.Outcome[Any] | None = None
 
 
 _RUNNING: Final = ContextVar[object]("running", default=None)
@@ -53,10 +52,6 @@ def running_call() -> object:
     return _RUNNING.get()
 
 
-def _untimed(seconds: float) -> None:
-    del seconds
-
-
 class Worker:
     """A thread with a deep stack that runs the calls of each lane in the order in which they were made.
 
@@ -64,7 +59,7 @@ class Worker:
         timed: is told how many seconds each call took, in the thread.
     """
 
-    def __init__(self, name: str, timed: Callable[[float], None] = _untimed) -> None:
+    def __init__(self, name: str, timed: Callable[[float], None] = lambda _: None) -> None:
         self._timed = timed
         self._lanes: dict[object, deque[_Call]] = {}
         self._stirred, self._is_closed = threading.Condition(), False

@@ -141,13 +141,17 @@ def _verifier_key(value: Any) -> str:
     return str(parse_verifier(msgspec.convert(value, str)))
 
 
+_Flag: TypeAlias = Annotated[bool, TomlFormat("true or false")]
+_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url))]
+
+
 @dataclass(frozen=True, slots=True)
 class NamedWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
     key: Annotated[str, TomlFormat("the verifier key of the witness", _verifier_key)]
     url: Annotated[str, TomlFormat(WEBHOOK_FORM, _url)]
-    monitor: Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url))] = ""
+    monitor: _Url = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +224,7 @@ class Config:
         'The encryption of connections between nodes: "noise", or "tls" if all nodes use it.',
     ] = "noise"
     gossip: Annotated[
-        bool,
-        TomlFormat("true or false"),
+        _Flag,
         "Announce new records by gossip. Without gossip, they reach other nodes some seconds later.",
     ] = True
     store: Annotated[
@@ -266,8 +269,7 @@ class Config:
         _Example(30),
     ] = 30
     require_published_rules: Annotated[
-        bool,
-        TomlFormat("true or false"),
+        _Flag,
         "Fail a step if its project has edited rules that would withhold more from it, until `comity policy publish`.",
         "Otherwise the step only warns. `comity init` turns this on.",
         _Example(value=True),
@@ -298,8 +300,7 @@ class Config:
         _Example(8),
     ] = 8
     login_issuer: Annotated[
-        str,
-        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
+        _Url,
         "The issuer of the OpenID Connect provider at which people log in to the web page. Off if it is not set.",
         _Example("https://login.clinic-north.example/realms/staff"),
     ] = ""
@@ -332,8 +333,7 @@ class Config:
         _Example("groups"),
     ] = "groups"
     login_everybody: Annotated[
-        bool,
-        TomlFormat("true or false"),
+        _Flag,
         "Let in everybody whom the provider lets use this client.",
         _Example(value=False),
     ] = False
@@ -345,8 +345,7 @@ class Config:
         _Example(300),
     ] = 300
     notify_webhook: Annotated[
-        str,
-        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
+        _Url,
         "The URL to which the node posts events about waiting steps, refusals and invalidated versions.",
         _Example("https://alerts.clinic-north.example/comity"),
     ] = ""
@@ -356,8 +355,7 @@ class Config:
         _Example("webhook.secret"),
     ] = ""
     openlineage_url: Annotated[
-        str,
-        TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)),
+        _Url,
         "The URL that gets OpenLineage events about the steps of this node. Off if it is not set.",
         _Example("https://lineage.clinic-north.example/api/v1/lineage"),
     ] = ""
@@ -471,8 +469,7 @@ class Config:
         ),
     ] = ()
     witness_partners: Annotated[
-        bool,
-        TomlFormat("true or false"),
+        _Flag,
         "Let the members of your other coalitions cosign the log of your coalition of one.",
         "They learn the name of that log, and its size at each checkpoint.",
         _Example(value=False),

@@ -67,7 +67,9 @@ def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | Non
     """
     if passphrase is not None and not 1 <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
         raise ConfigError(f"{path}: a passphrase has to have 1 to {PASSPHRASE_BYTES_MAX} bytes")
-    private = Ed25519PrivateKey.generate() if seed is None else _private_of(seed)
+    if seed is not None and len(seed) != SEED_BYTES:
+        raise ConfigError(f"an Ed25519 seed has to have {SEED_BYTES} bytes, not {len(seed)}")
+    private = Ed25519PrivateKey.generate() if seed is None else Ed25519PrivateKey.from_private_bytes(seed)
     key = SigningKey.from_seed(private.private_bytes_raw())
     if path.exists():
         raise ConfigError(
@@ -122,12 +124,9 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
         private = load_pem_private_key(data, password=passphrase if encrypted else None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         # The error has no cause, because a parser's message about a private key must not be shown.
-        reason = (
-            "the passphrase is wrong, or the file is damaged"
-            if encrypted
-            else "this is not a private key in PEM"
-        )
-        raise ConfigError(f"{path}: {reason}") from None
+        if encrypted:
+            raise ConfigError(f"{path}: the passphrase is wrong, or the file is damaged") from None
+        raise ConfigError(f"{path}: this is not a private key in PEM") from None
     if not isinstance(private, Ed25519PrivateKey):
         raise ConfigError(f"{path}: this is not an Ed25519 key")
     seed = private.private_bytes_raw()
@@ -205,12 +204,6 @@ def _of_pem(path: Path, data: bytes) -> dict[str, str]:
 def is_public(path: Path) -> bool:
     """Whether a file is meant as a public key."""
     return path.suffix == ".json" or _PUBLIC_PEM in read_file(path, KEY_FILE_BYTES_MAX)[0]
-
-
-def _private_of(seed: bytes) -> Ed25519PrivateKey:
-    if len(seed) != SEED_BYTES:
-        raise ConfigError(f"an Ed25519 seed has to have {SEED_BYTES} bytes, not {len(seed)}")
-    return Ed25519PrivateKey.from_private_bytes(seed)
 
 
 def salt_key_of(seed: bytes) -> bytes:

@@ -70,8 +70,7 @@ def recalled(home: Home, entry: Remembered) -> Device:
     Raises:
         ConfigError: nobody has confirmed the address.
     """
-    folder = Path(entry.folder)
-    device = Device(entry.address, folder, entry.key)
+    device = Device(entry.address, Path(entry.folder), entry.key)
     if not is_confirmed(home, entry):
         text = (
             f"{home.devices} names {visible_word(entry.address)}, in the folder {visible_word(entry.folder)}"

@@ -20,7 +20,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -49,6 +49,12 @@ class Database:
     Args:
         seconds: returns the time in seconds since 1970.
         upgrading: receives the progress in percent while an older store is brought up to date, as in `upgrade`.
+
+    Attributes:
+        incarnation: 16 random bytes. The positions of the feed are valid for this incarnation only.
+        copied: when this store was found to be a copy, in whole seconds since 1970; 0 if it is not a copy.
+            A copy may lack later records of the other store. So new numbers begin above those that may be used
+            there (`drafts`). Intents that may be finished there are not resumed (`past_intents`).
 
     Raises:
         StoreError: another process holds the file, other users can read it, a newer program wrote it, it is not a
@@ -84,37 +90,19 @@ class Database:
             make_private(path)
             self._writer = self._connect()
             undo.callback(self._writer.close)
-            self._incarnation = self._claim(upgrading)
-            self._copied = int(self._fact(_COPIED) or 0)
+            self.incarnation = self._claim(upgrading)
+            self.copied = int(self._fact(_COPIED) or 0)
             self._reader = self._connect()
             undo.callback(self._reader.close)
             self._reader.execute("PRAGMA query_only=ON")
             undo.pop_all()
-
-    @property
-    def incarnation(self) -> bytes:
-        """16 random bytes. The positions of the feed are valid for this incarnation only.
-
-        A store that may have lost its newest records, or is a copy of another store, gets a new incarnation when it is
-        opened.
-        """
-        return self._incarnation
-
-    @property
-    def copied(self) -> int:
-        """The time when this store was found to be a copy, in whole seconds since 1970; 0 if it is not a copy.
-
-        A copy may lack records that were written to the other store later. So new numbers begin above the numbers that
-        may be used there (`drafts`). Intents that may be finished there are not resumed (`past_intents`).
-        """
-        return self._copied
 
     def take_for_copy(self, at: int) -> None:
         """Mark this store durably as a copy since `at`, for example an empty store that replaces a lost one."""
         with self.batch(durable=True):
             self._set_fact(_COPIED, str(at))
             self._set_fact("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
-        self._copied, self._incarnation = at, incarnation
+        self.copied, self.incarnation = at, incarnation
 
     # Opening and closing
 
@@ -208,12 +196,8 @@ class Database:
         if self._closed:
             raise StoreError(f"store {self._path} is closed")
         # On a connection of its own, so that neither readers nor writers wait while pages are copied.
-        with self._translated:
-            connection = self._connect()
-            try:
-                connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-            finally:
-                connection.close()
+        with self._translated, closing(self._connect()) as connection:
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def sync(self) -> None:
         """Put all commits on the disk, if one that was not durable has added to the log or to the feed.

@@ -245,11 +245,10 @@ class Store(Database):
             row[0] for row in self._rows(sql_statements.PLACES, kind=kind, since=since, after=after)
         )
 
-    def _empty_log(self) -> bool:
-        """Empty the WAL, which has the pages with erased bytes. Returns False if another program still reads it."""
+    def _empty_log(self) -> None:
+        """Empty the WAL, which has the pages with erased bytes. It stays if another program still reads it."""
         with self._write_lock, self._read_lock, self._translated:
-            busy, *_ = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        return not busy
+            self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
         """Records of a coalition's governance logs in the order of their arrival here, after the position `after`.

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import pairwise
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 from comity.node.fates import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
-from comity.node.store.rows import PRUNED, record_of
+from comity.node.store.rows import PRUNED, Row, record_of
 from comity.node.store.sql_statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.writing.envelope import SignedRecord
@@ -68,52 +67,45 @@ class PrunedStore:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._close()
+
+    def _rows(self, statement: str, values: Sequence[object] | Mapping[str, object] = ()) -> list[Row]:
+        with self._translated:
+            return self._connection.execute(statement, values).fetchall()
 
     def get(self, record_id: bytes) -> SignedRecord | None:
         """A record by its id."""
-        with self._translated:
-            row = self._connection.execute(RECORD, {"id": record_id}).fetchone()
-        return record_of(row) if row is not None else None
+        rows = self._rows(RECORD, {"id": record_id})
+        return record_of(rows[0]) if rows else None
 
     def said_about(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
         """The records of one kind by a member that speak of a version."""
         equal = {"kind": kind, "member": member}
         # SQLite takes a negative limit for none.
         values = {**equal, "subject": version, "after": b"", "limit": -1}
-        with self._translated:
-            return [record_of(row) for row in self._connection.execute(narrowed(ABOUT, equal), values)]
+        return [record_of(row) for row in self._rows(narrowed(ABOUT, equal), values)]
 
     def records(self) -> Iterator[tuple[int, SignedRecord]]:
         """All records, each with its row, in the order in which they were stored."""
         last = 0
-        while True:
-            with self._translated:
-                rows = self._connection.execute(_SCANNED, (last,)).fetchall()
-            if not rows:
-                return
+        while rows := self._rows(_SCANNED, (last,)):
             for row, *record in rows:
                 yield row, record_of(tuple(record))
             last = rows[-1][0]
 
     def heads(self) -> list[bytes]:
         """The newest version of every slot, in every realm."""
-        with self._translated:
-            return [row[0] for row in self._connection.execute("SELECT DISTINCT actuation FROM heads")]
+        return [row[0] for row in self._rows("SELECT DISTINCT actuation FROM heads")]
 
     def newest_rows(self) -> frozenset[int]:
         """The rows that have to stay, because the next records are numbered after them."""
-        with self._translated:
-            rows = [row[0] for statement in _NEWEST for row in self._connection.execute(statement)]
+        rows = [row[0] for statement in _NEWEST for row in self._rows(statement)]
         return frozenset(row for row in rows if row is not None)
 
     def leaves_among(self, rows: Sequence[int]) -> tuple[int, int]:
         """The number of leaves that stand for the records in some rows, and the position after the last of them."""
-        with self._translated:
-            count, end = self._connection.execute(_LEAVES, (str(list(rows)),)).fetchone()
+        count, end = self._rows(_LEAVES, (str(list(rows)),))[0]
         return count, end
 
     def missing_from(self, position: int) -> int:
@@ -121,17 +113,13 @@ class PrunedStore:
         statement = (
             "SELECT count(*) FROM leaves LEFT JOIN records USING (id) WHERE position >= ? AND row IS NULL"
         )
-        with self._translated:
-            return int(self._connection.execute(statement, (position,)).fetchone()[0])
+        return int(self._rows(statement, (position,))[0][0])
 
     def note_pruned(self, before: int) -> None:
         """Note that records from before a time are removed, for the answers of `comity uses`."""
         later = "max(CAST(value AS INTEGER), CAST(excluded.value AS INTEGER))"
-        with self._translated:
-            self._connection.execute(
-                f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}",  # noqa: S608
-                (PRUNED, str(before)),
-            )
+        statement = f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}"  # noqa: S608
+        self._rows(statement, (PRUNED, str(before)))
 
     def remove(self, rows: Sequence[int]) -> None:
         """Remove records, a part in each transaction."""

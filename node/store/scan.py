@@ -147,10 +147,8 @@ class Scan:
 
     def matters(self) -> Iterator[Stored]:
         """The records that were noted, the oldest first."""
-        statement, page = (
-            "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?",
-            [(-1, b"")],
-        )
+        statement = "SELECT at, id FROM matters WHERE (at, id) > (?, ?) ORDER BY at, id LIMIT ?"
+        page = [(-1, b"")]
         while page := self._run(statement, (*page[-1], _PAGE)).fetchall():
             yield from filter(None, (self._store.find(record) for _, record in page))
 

@@ -170,39 +170,37 @@ def _notes_in(
     connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
 ) -> list[notes.TableRow]:
     """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
-    rows: list[notes.TableRow] = []
     match name.split(" ", 4):
         case ["verified"]:
-            rows = [notes.VerifiedMark(coalition, position, value)]
+            return [notes.VerifiedMark(coalition, position, value)]
         case ["lost", "records"]:
-            rows = [notes.Loss(coalition, value, position)]
+            return [notes.Loss(coalition, value, position)]
         case [peer, "lost", "records"]:
             incarnation, record = value[:INCARNATION_BYTES], value[INCARNATION_BYTES:]
-            rows = [notes.Regained(coalition, peer, incarnation, position, record)]
+            return [notes.Regained(coalition, peer, incarnation, position, record)]
         case ["ballots"]:
-            rows = [notes.BallotsRecalled(coalition, position)]
+            return [notes.BallotsRecalled(coalition, position)]
         case ["taken", "back", "elsewhere"]:
             states = msgspec.json.decode(value, type=dict[str, str])
-            rows = [
+            return [
                 notes.CarriedOver(bytes.fromhex(credential), state) for credential, state in states.items()
             ]
         case ["openlineage", "place", realm, asset, partition]:
             place = msgspec.json.decode(value, type=dict[str, str])
-            rows = [notes.Dataset(realm, asset, partition, place["namespace"], place["name"])]
+            return [notes.Dataset(realm, asset, partition, place["namespace"], place["name"])]
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
-            rows = [
+            return [
                 notes.Outbox(coalition, sent["records"], sent["failures"], _failures(connection, coalition))
             ]
         case ["openlineage", "failure", remainder]:
             step, newest = msgspec.json.decode(value, type=_Failure), _failures(connection, coalition) - 1
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
-            rows = [
+            return [
                 notes.Failure(coalition, number, step.after, step.at, pack(step.starts), pack(step.codes))
             ]
         case _:
-            pass
-    return rows
+            return []
 
 
 def _failures(connection: sqlite3.Connection, coalition: bytes) -> int:
