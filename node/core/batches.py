@@ -25,11 +25,7 @@ _WITH_RULES: Final = kinds_with("has_rules")
 
 @dataclass(frozen=True, slots=True)
 class RequestWithRecords:
-    """A request that brings records, to be admitted a few at a time before it is answered.
-
-    Attributes:
-        answer: the answer to send afterwards. If it is None, the request is processed again to answer it.
-    """
+    """A request whose records are admitted first. Then `answer` is sent; if None, the request is processed again."""
 
     records: tuple[bytes, ...]
     answer: bytes | None
