@@ -123,7 +123,6 @@ def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
 
 
 def _bounds_in_words(row: AgentCredential) -> str:
-    """The bounds of a delegation in words."""
     reads, makes = (
         ", ".join(pattern.removeprefix(f"{row['member']}/") for pattern in patterns) or "nothing"
         for patterns in (row["reads"], row["makes"])

@@ -370,7 +370,6 @@ def _counterparts(
 
 
 def _revocation_progress(row: RevocationEntry) -> str:
-    """Return the progress of a revocation, in words."""
     count = f"{len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])} members acknowledged it"
     if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
         return "effective: the voucher has ended"
@@ -404,7 +403,6 @@ def list_revocations(at: ListOptions) -> None:
 
 
 def _holder_or_id(target: RevokedRecord) -> str:
-    """Return the holder of a revoked record, or its id."""
     name = target["subject"] or short(target["record"])
     if not target["kind"]:
         return f"{name} (not held here)"

@@ -200,11 +200,7 @@ def stolen(
 
 
 def _time_of_theft(since: str) -> int:
-    """Return the time from which signatures of a key are in doubt, in seconds since 1970.
-
-    Raises:
-        ConfigError: it is not a time, or in the future. Signatures of the thief before that time would count.
-    """
+    """Parse `--since` to seconds since 1970. Refuse a future time: the thief's signatures until then would count."""
     from comity.node.signing.hand import now
 
     doubted = seconds_of("--since", since)

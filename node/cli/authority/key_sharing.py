@@ -77,7 +77,7 @@ def take(
 
 
 def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
-    """The coalition that a key is for, and those whose place it has taken. Unless one is named, it has partners.
+    """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
 
     It is empty if the home has no coalition, or if the key of an earlier release serves all.
 

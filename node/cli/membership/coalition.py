@@ -347,7 +347,6 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
 
 
 def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> None:
-    """Say what is left to do in a home that has joined one more coalition."""
     from comity.node.client.coalition_choice import label
     from comity.node.coalition.memberships import memberships
     from comity.node.coalition.view import taxonomy_of

@@ -306,11 +306,7 @@ def leave(
 
 
 def _leave_at_once(at: CommonOptions) -> None:
-    """Note in the home that the organization takes no part in a coalition any more. A running node reads the note.
-
-    Raises:
-        ConfigError: the home has no other coalition.
-    """
+    """Note in the home that the organization has left, unless this is its only coalition. A running node sees it."""
     from comity.node.coalition.memberships import memberships
     from comity.node.home.private_files import write_file
 

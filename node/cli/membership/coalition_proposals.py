@@ -99,7 +99,6 @@ def propose(
 
 
 def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str:
-    """Say what to do with a file in which nothing is left to sign."""
     newest = len(content.epochs) - 1
     held = hand.coalition() if hand.home.coalition.exists() else None
     if content.epochs and (held is None or newest >= len(held.epochs)):
@@ -120,13 +119,9 @@ def _proposed_until(hand: Hand, draft: bytes) -> int:
 
 
 def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
-    """Check that the draft in a file could still be the next epoch of this home's coalition.
+    """Refuse a draft if this home has an epoch of its number already, or if its author has withdrawn it.
 
-    Args:
-        deed: the verb for people, such as `sign`.
-
-    Raises:
-        ConfigError: another epoch, or this one, is in force already; or its author has withdrawn the proposal.
+    Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
     """
     from comity.node.client import NodeError
     from comity.node.coalition.founding import is_by_ballot
@@ -155,11 +150,7 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
 
 
 def require_kept(hand: Hand, file: Path) -> None:
-    """Check that the home still has the file of a proposal, if it is one.
-
-    Raises:
-        ConfigError: the node has removed the file, because the proposal is over.
-    """
+    """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
     from comity.node.home.home import Home
 
     folders = {home.proposals.resolve() for home in (Home(hand.home.path), *hand.home.coalitions())}
@@ -269,7 +260,6 @@ def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) 
 
 
 def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
-    """Print one proposal, with the next command."""
     from comity.node.maintenance.kept_proposals import proposal_file
 
     why = f" ({proposal['reason']})" if proposal["reason"] else ""

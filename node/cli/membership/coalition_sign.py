@@ -162,7 +162,6 @@ def sign_file(
 
 
 def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand) -> None:
-    """Print the state of a signed file, and what the signature changed in the given file."""
     say_standing(console, value)
     if value["node_told"]:
         console.print("The running node has the signature, and passes it on.")
@@ -200,11 +199,7 @@ def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
 
 
 def _require_visible(file: CoalitionFile) -> None:
-    """Check that the rules of a draft are in the file, so that nobody signs rules that cannot be seen.
-
-    Raises:
-        ConfigError: they are not.
-    """
+    """Refuse a draft whose rules are missing from the file, so that nobody signs rules that cannot be seen."""
     missing = bodies_missing(file, file.draft) if file.draft is not None else []
     if missing:
         raise ConfigError(

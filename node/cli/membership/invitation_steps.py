@@ -40,11 +40,7 @@ def tell(at: SigningOptions, *lines: str) -> None:
 
 
 def expected_digits(at: SigningOptions, typed: str) -> str:
-    """The digits of `--expect-key`; empty if the person at the terminal compares the keys.
-
-    Raises:
-        ConfigError: they are too few, or nobody can compare.
-    """
+    """The checked digits of `--expect-key`. They may be empty only if a person at the terminal compares the keys."""
     digits = "".join(typed.split()).lower()
     if not typed and not at.can_ask:
         raise ConfigError(
@@ -64,11 +60,7 @@ def key_line(member: str, key: PublicKey) -> str:
 
 
 def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
-    """Show both keys, and go on only if the other side's is the expected one, or the person says so.
-
-    Raises:
-        Refused: `invitation_declined`.
-    """
+    """Show both keys. Raise `Refused` unless the other begins with `expected`; if that is empty, ask the person."""
     tell(
         at, "Organization keys, yours first:", *(key_line(c.member, c.organization_key) for c in (own, other))
     )
@@ -83,11 +75,7 @@ def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, 
 
 
 def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
-    """The value of `--fingerprint`; None if the person at the terminal compares the founders' fingerprint.
-
-    Raises:
-        ConfigError: it is malformed, or nobody can compare.
-    """
+    """The checked value of `--fingerprint`. It may be None only if a person at the terminal compares it."""
     source = "`comity coalition fingerprint` computes it from the cards of all founders"
     if expect_key:
         raise ConfigError(
@@ -120,11 +108,7 @@ def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
 
 
 def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
-    """Go on only if the founders' fingerprint is the expected one, or the person says so.
-
-    Raises:
-        Refused: `invitation_declined`.
-    """
+    """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
         if not typer.confirm(f"Does every founder see {in_groups(fingerprint)}, and {question}?"):
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
@@ -153,11 +137,7 @@ def own_card(hand: Hand, key: PublicKey, others: Sequence[str]) -> Card:
 
 
 def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence[str]:
-    """The classes of authority that a member may issue.
-
-    Raises:
-        ConfigError: the class of `--automation` is not among them.
-    """
+    """The classes of authority that a member may issue. `wanted`, from `--automation`, must be empty or among them."""
     classes = [c.name for c in (taxonomy.classes if taxonomy else ()) if not c.issuers or member in c.issuers]
     if wanted and wanted not in classes:
         raise ConfigError(

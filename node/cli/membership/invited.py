@@ -177,11 +177,7 @@ def _signed_request(request: Request, file: CoalitionFile, author: Author, own: 
 def _checked(
     offer: Offer | None, code: Code, context: bytes, own: Card, compared: bytes | None = None
 ) -> tuple[Card, CoalitionFile, SignedRecord]:
-    """The inviter's card, file and draft, if they fit the code and admit this organization as its card says.
-
-    Raises:
-        ConfigError: they do not.
-    """
+    """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
     file = parse_coalition(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
         raise ConfigError("the inviter has sent no draft")
@@ -284,7 +280,7 @@ class _Visit:
         raise _expired(code)
 
     def _awaited(self, answer: Answer) -> str:
-        """Raises: Refused: the invitation has ended."""
+        """Name whom the newcomer waits for. Raise `Refused` if the invitation has ended."""
         match answer.stage:
             case "waiting" if answer.founders.awaited:
                 return ", ".join(answer.founders.awaited)

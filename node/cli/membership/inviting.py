@@ -259,11 +259,7 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
 
 
 def _await_cards(at: SigningOptions, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
-    """Wait for the card of each newcomer.
-
-    Raises:
-        Refused: `invitation_used`: another organization has used a code.
-    """
+    """Wait for the card of each newcomer. Raise `Refused` if an organization has used another one's code."""
     cards: dict[str, Card] = {}
     for name, request in _replies(at, codes, until, ()):
         card = cards[name] = request.newcomer.proven(codes[name].context)
@@ -324,7 +320,10 @@ def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
 
 
 def _require_no_proposal(hand: Hand) -> None:
-    """Only one draft of a configuration version comes into force, and without ballots each member signs only one."""
+    """Refuse while a proposal is open; without ballots, also while the node lists any of another member.
+
+    Only one draft of a configuration version comes into force, and without ballots each member signs only one.
+    """
     has_ballots = bool(drafts.epoch_of(hand.coalition().epochs[-1]).ballot_keys)
     for proposal in hand.reader().proposals():
         if proposal["state"] in ("signing", "ballot") or not (
@@ -408,11 +407,7 @@ def _warn_if_local(code: Code) -> None:
 def _await_request(
     at: SigningOptions, folders: dict[str, Folder], until: int, *, to_sign: bool
 ) -> tuple[str, Request]:
-    """Wait until the node has noted a request of one of some newcomers. The node may restart meanwhile.
-
-    Raises:
-        Refused: `invitation_expired`.
-    """
+    """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
     whom = ", ".join(folders) + (" to sign" if to_sign else "")
     with work(f"Waiting for {whom}", as_json=at.as_json):
         while now() < until:

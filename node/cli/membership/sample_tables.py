@@ -18,11 +18,7 @@ if TYPE_CHECKING:
 
 
 def proposed_tables(samples: Sequence[str], persons: Sequence[str], approval: str) -> tuple[str, list[str]]:
-    """The tables in TOML, and sentences on the guesses in them.
-
-    Raises:
-        ConfigError: an option or a sample is wrong.
-    """
+    """Check the options and samples. Return the tables in TOML, and sentences on the guesses in them."""
     if approval and not has_form(approval, ClassName):
         raise ConfigError("--approval: name a class of authority, such as data-protection-officer")
     files = dict(map(_name_and_file, samples))

@@ -121,11 +121,6 @@ def init(
 
 
 def _ask_for_domain(at: CommonOptions) -> str:
-    """Ask for the organization's name.
-
-    Raises:
-        ConfigError: nobody can answer.
-    """
     if not at.can_ask:
         raise ConfigError("name your organization by its domain: comity init clinic-north.example")
     return str(typer.prompt("The domain of your organization, e.g. clinic-north.example")).strip()

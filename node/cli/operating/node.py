@@ -323,7 +323,6 @@ def _begin_log(home: Home, file: Path | None) -> None:
 
 
 def _ready_value(readiness: Ready) -> dict[str, object]:
-    """Return the JSON value that says that a node is ready."""
     return {
         "ready": True,
         "address": readiness.addresses[0] if readiness.addresses else "",

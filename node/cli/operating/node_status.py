@@ -70,11 +70,7 @@ def status(
 def awaited_status(
     client: NodeClient, until: str | None, within_s: float, on_wait: Callable[[str], None] = lambda _: None
 ) -> NodeStatus:
-    """Return the node's status as soon as it is as wanted, or when the time is over.
-
-    Args:
-        on_wait: is called with the reason for the wait.
-    """
+    """Poll the status until it is as wanted, the node is no member, or time is up. `on_wait` gets each reason."""
     from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError
 
@@ -119,7 +115,6 @@ def _is_reached(status: NodeStatus, until: str) -> bool:
 
 
 def _wait_reason(status: NodeStatus, until: str) -> str:
-    """Return the reason for the wait, in one line."""
     if not status["governance_complete"]:
         return "waiting for taxonomy and policies"
     if _is_set_back(status):

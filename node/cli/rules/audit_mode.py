@@ -90,7 +90,7 @@ def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
         and "*" not in name
         and not any(pattern_matches(covered, name) for covered in noted.get("patterns", ()))
     ]
-    # Another command may have changed the wish meanwhile. A node of an earlier release signs nothing.
+    # Another command may have changed the setting meanwhile. A node of an earlier release signs nothing.
     if "signed" in noted and tuple(noted["signed"]) not in (
         observed.patterns,
         read_observed(home.path).patterns,
@@ -114,7 +114,7 @@ def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
 
 
 def _sign_change(hand: Hand) -> str:
-    """Have the node sign the wish, or sign it for a stopped node. Returns the error that prevents it, if any."""
+    """Have the node sign the setting, or sign it for a stopped node. Returns the error that prevents it, if any."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError
 

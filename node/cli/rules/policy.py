@@ -297,7 +297,6 @@ def try_policy(
 
 
 def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:
-    """Print with which members and with which dbt project a policy was compared."""
     if members is not None:
         out.print(f"Its patterns were compared with the assets of these members: {', '.join(members)}.")
     else:

@@ -51,11 +51,7 @@ def chosen(
 
 
 def confirm(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
-    """Show versions, and ask before they are signed.
-
-    Raises:
-        ConfigError: nobody can be asked.
-    """
+    """Show versions, and ask before they are signed. If nobody can be asked, `yes` is required."""
     if not at.as_json:
         out = Console()
         cells = [
