@@ -129,14 +129,8 @@ class _VoucherCollector:
                 groups = (group for group in intent.body.classes if group.asset == body.asset)
                 self._crossings[output] = tuple(crossings_from(core, self.lower.core, intent, groups))
             if crossings := self._crossings.get(output):
-                self._crossed.append(
-                    _CrossedVersion(
-                        version.id,
-                        version.header.at,
-                        (body.asset, body.partition, version.header.realm),
-                        crossings,
-                    )
-                )
+                slot = body.asset, body.partition, version.header.realm
+                self._crossed.append(_CrossedVersion(version.id, version.header.at, slot, crossings))
         self._place = filed[-1].place if filed else self._place
         return bool(filed)
 
@@ -151,16 +145,12 @@ class _VoucherCollector:
     def _under_way(self) -> list[ToVouch]:
         """The crossings of the intents that wait, or may still begin."""
         core, now = self.upper.core, self.upper.core.clock.now()
-        open_ones = [
-            filed
-            for filed in core.requester.tracked_intents()
-            if filed.standing in UNDECIDED or (filed.permit is not None and now < filed.permit.body.expires)
-        ]
-        by_intent = (
-            crossings_from(core, self.lower.core, filed.intent, filed.intent.body.classes)
-            for filed in open_ones
-        )
-        return [crossing for crossings in by_intent for crossing in crossings]
+        crossings: list[ToVouch] = []
+        for tracked in core.requester.tracked_intents():
+            permit, intent = tracked.permit, tracked.intent
+            if tracked.standing in UNDECIDED or (permit is not None and now < permit.body.expires):
+                crossings += crossings_from(core, self.lower.core, intent, intent.body.classes)
+        return crossings
 
     async def _round(self, crossed: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
@@ -169,9 +159,7 @@ class _VoucherCollector:
         crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
         checks: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), AT_ONCE):
-            checks |= await upper.call(
-                partial(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
-            )
+            checks |= await upper.call(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
         collections = await upper.call(self._plan_round, checks, doubted)
         held = await self._not_cleared(
             [crossing for due in collections for crossing in due.request.crossings]
@@ -287,12 +275,8 @@ async def carry(service: Service) -> None:
     called, changed, looked_at = service.vouchers_wanted(), None, 0.0
     while True:
         is_called, called = called.is_set(), service.vouchers_wanted()
-        if (
-            is_called
-            or changed is None
-            or changed.is_set()
-            or trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
-        ):
+        is_due = trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
+        if is_called or changed is None or changed.is_set() or is_due:
             changed, looked_at = service.governance_changed(), trio.current_time()
             lower = await service.call(carried_from, core) if service.beside else []
             collectors = {

@@ -58,14 +58,10 @@ class SystemClock:
 class RestartedClock:
     """Another clock, for a node that starts again within its process."""
 
-    __slots__ = ("_clock", "_started")
+    __slots__ = ("_clock", "started")
 
     def __init__(self, clock: Clock) -> None:
-        self._clock, self._started = clock, clock.now()
-
-    @property
-    def started(self) -> int:
-        return self._started
+        self._clock, self.started = clock, clock.now()
 
     def now(self) -> int:
         return self._clock.now()

@@ -158,10 +158,13 @@ def _comity_error(group: BaseExceptionGroup[Any]) -> ComityError | None:
     errors, rest = group.split(ComityError)
     if errors is None or (rest is not None and rest.split(trio.Cancelled)[1] is not None):
         return None
-    ended: BaseException = errors
-    while isinstance(ended, BaseExceptionGroup):
-        ended = cast("BaseExceptionGroup[BaseException]", ended).exceptions[0]
-    return ended if isinstance(ended, ComityError) else None
+    return cast("ComityError", _first_error(errors))
+
+
+def _first_error(error: BaseException) -> BaseException:
+    while isinstance(error, BaseExceptionGroup):
+        error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
+    return error
 
 
 async def _run(
@@ -279,7 +282,6 @@ class _Node:
 
     async def begin(self, make_transport: MakeTransport) -> None:
         """Open every coalition, and start the servers. No step is decided before all policies are known."""
-        config = self.house.config
         cores, out = await self.worker.run(partial(open_cores, self.open, self.house, self.failed))
         services = {await self.worker.run(partial(self._add, house, core)): house for house, core in cores}
         for home, problem in out.items():
@@ -299,11 +301,7 @@ class _Node:
         self.invitations.resume()
         # A period may have ended while the node was down.
         await end_periods_within(leading, self.house.home)
-        await self.nursery.start(self.serve)
-        if config.metrics_listen:
-            await self.nursery.start(self.serve_metrics)
-        if config.page_listen:
-            await self.nursery.start(self.serve_page)
+        await self._start_servers()
         self._served.set()
         self.nursery.start_soon(self._follow_joins)
 
@@ -335,9 +333,7 @@ class _Node:
 
         A call of one coalition may use the store of another. An error of a store names its file.
         """
-        cause: BaseException = error
-        while isinstance(cause, BaseExceptionGroup):
-            cause = cast("BaseExceptionGroup[BaseException]", cause).exceptions[0]
+        cause = _first_error(error)
         if isinstance(cause, StoreError):
             files = ((part, (part.store_at(self.house.config.store), part.reach)) for part in self._services)
             home = next((part for part, paths in files if any(str(p) in str(cause) for p in paths)), home)
@@ -520,27 +516,26 @@ class _Node:
         )
         return RequestContext(service, dependencies)
 
-    async def serve(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve the API: on the socket in the home, and to workers if the settings say so."""
-        from comity.node.api.app import create_app
+    async def _start_servers(self) -> None:
+        """Serve the API on the home's socket. Serve workers (over TLS), metrics and the page if the settings say so."""
+        from comity.node.api.app import create_app, create_worker_app
 
-        context = self._contexts[self.first.core.coalition]
-        async with trio.open_nursery() as nursery:
-            await nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
-            if self.house.config.workers_listen:
-                await nursery.start(self.serve_workers, context)
-            task_status.started()
+        config, context = self.house.config, self._contexts[self.first.core.coalition]
+        await self.nursery.start(serve_on_socket, create_app(context), self.house.home.socket)
+        if config.workers_listen:
+            from comity.node.api.worker_port import WorkerPort
 
-    async def serve_workers(self, context: RequestContext, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve the routes of the bridge to workers, over TLS."""
-        from comity.node.api.app import create_worker_app
-        from comity.node.api.worker_port import WorkerPort
+            workers = WorkerPort(self.house.home, config, context.core.clock)
+            host, port = await self.nursery.start(workers.serve, create_worker_app(context))
+            log.info("workers_served", host=host, port=port)
+        if config.metrics_listen:
+            from comity.node.api.metrics_routes import serve_metrics
 
-        port = WorkerPort(self.house.home, self.house.config, context.core.clock)
-        async with trio.open_nursery() as nursery:
-            host, number = await nursery.start(port.serve, create_worker_app(context))
-            log.info("workers_served", host=host, port=number)
-            task_status.started()
+            host, port = await self.nursery.start(serve_metrics, self.facts, config.metrics_listen)
+            log.info("metrics_served", host=host, port=port)
+        if config.page_listen:
+            host, port = await self.nursery.start(self.page.serve, config.page_listen)
+            log.info("page_served", host=host, port=port)
 
     @cached_property
     def page(self) -> Page:
@@ -553,13 +548,6 @@ class _Node:
         sessions = Sessions(trio.current_time, hours=config.page_session_hours)
         provider = Provider(self.house.home.path, config) if config.login_issuer else None
         return Page(self._shown, self.facts.count_request, config.page_address, sessions, provider)
-
-    async def serve_page(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve the people's page on its port."""
-        async with trio.open_nursery() as nursery:
-            host, port = await nursery.start(self.page.serve, self.house.config.page_listen)
-            log.info("page_served", host=host, port=port)
-            task_status.started()
 
     def _notifier(self, service: Service) -> Notifier:
         """Tells a webhook what waits for people, how it ended, and which of their versions were found wrong."""
@@ -575,13 +563,3 @@ class _Node:
         await self._served.wait()
         url, secret = self.house.config.notify_webhook, self.house.notify_secret
         await notifier.run(Webhook(url, secret, self.facts.count_notification))
-
-    async def serve_metrics(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve the metrics on their port."""
-        from comity.node.api.metrics_routes import serve_metrics
-
-        async with trio.open_nursery() as nursery:
-            where = self.house.config.metrics_listen
-            host, port = await nursery.start(serve_metrics, self.facts, where)
-            log.info("metrics_served", host=host, port=port)
-            task_status.started()

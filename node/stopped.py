@@ -44,12 +44,8 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
         def open_one(contents: HomeContents) -> CoalitionCore:
             if paths[contents.home] not in stores:
                 raise ConfigError(f"there is no store {paths[contents.home]}")
-            return open_core(
-                stores.__getitem__,
-                SystemClock(),
-                Metrics(),
-                replace(contents, is_for_command=True, may_have_ended=True),
-            )
+            for_command = replace(contents, is_for_command=True, may_have_ended=True)
+            return open_core(stores.__getitem__, SystemClock(), Metrics(), for_command)
 
         opened, out = open_cores(open_one, house, {})
         first, *others = (core for _, core in opened)

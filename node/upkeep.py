@@ -75,40 +75,38 @@ class Upkeep:
         with suppress(ConfigError):
             # `comity node doctor` says what is wrong with the card.
             own = read_card(self.house.home.card).addresses
-            await self.service.call(partial(state_addresses, self.core, own))
-        self._stated = await self.service.call(partial(stated_addresses, self.core))
+            await self.service.call(state_addresses, self.core, own)
+        self._stated = await self.service.call(stated_addresses, self.core)
         addresses = self.addresses()
         known: dict[str, tuple[str, ...]] = {}
         for node, some in (addresses if own is None else addresses | {self.house.config.node: own}).items():
             known[member_of(node)] = known.get(member_of(node), ()) + some
         self.core.coalitions.addresses[self.core.coalition] = known
-        peers = (
-            [] if self.core.has_left() else await self.service.call(partial(peers_from, self.core, addresses))
-        )
-        self.service.former = await self.service.call(partial(former_of, self.core))
-        await self.service.set_ended(await self.service.call(partial(ends_of, self.core)))
+        peers = [] if self.core.has_left() else await self.service.call(peers_from, self.core, addresses)
+        self.service.former = await self.service.call(former_of, self.core)
+        await self.service.set_ended(await self.service.call(ends_of, self.core))
         try:
             self.transport.set_peers(peers)
         except ConfigError as exc:
             # The transport keeps the peers that it had.
             log.warning("peers_unusable", detail=str(exc))
-        await self.service.call(partial(note_reach, self.core))
+        await self.service.call(note_reach, self.core)
         await self.service.call(lambda: follow_audit_mode(self.core, governed(self.core)))
-        await self.service.call(partial(note_alive, self.core))
+        await self.service.call(note_alive, self.core)
         await self._keep_coalition()
 
     async def _keep_coalition(self) -> None:
         """Write epochs learned from other members into the home, so that its files match what the node decides by."""
-        learned = await self.service.call(lambda: GovernanceRecords.by(self.core))
+        learned = await self.service.call(GovernanceRecords.by, self.core)
         if learned is None:
             return
         try:
             if bring_up_to_date(self.house.home, learned):
                 log.info("coalition_written", epoch=len(learned.epochs) - 1)
             file = self._with_own_addresses()
-            files = await self.service.call(partial(files_of, self.core, file))
+            files = await self.service.call(files_of, self.core, file)
             for draft in keep_proposals(self.house.home, files):
-                await self.service.call(partial(self.core.choosing.hear, draft))
+                await self.service.call(self.core.choosing.hear, draft)
         except (ConfigError, OSError) as exc:
             # The node decides by its store. The files are for people and for the next start, which adds newer epochs
             # from the store.
@@ -169,16 +167,14 @@ class Upkeep:
         """
         forget_at, last_seen = trio.current_time(), 0
         while True:
-            withdrawn_at = await self.service.call(partial(last_withdrawal, self.core))
+            withdrawn_at = await self.service.call(last_withdrawal, self.core)
             if trio.current_time() >= forget_at or withdrawn_at > last_seen:
                 kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
-                await self.service.call(
-                    partial(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
-                )
+                await self.service.call(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
                 forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
             changed, written = self.service.governance_changed(), self._file_times()
             await self.service.unharmed("this node", self.refresh)
-            if withdrawn := await self.service.call(partial(withdraw_overtaken, self.core)):
+            if withdrawn := await self.service.call(withdraw_overtaken, self.core):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
             with trio.move_on_after(FOLLOW_EVERY_S):
                 while True:

@@ -27,6 +27,7 @@ from comity.node.dev.folder import (
 )
 from comity.node.home.address import bind_problem
 from comity.node.home.config import read_config
+from comity.node.home.home import Home
 from comity.node.home.private_files import PUBLIC, write_file
 from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
 from comity.node.maintenance.new_home import NewHome
@@ -64,19 +65,11 @@ def found(folder: DevFolder) -> CoalitionFile:
         realms=(REALM,),
         owner_rules=folder.site / "owner.cedar",
     )
-    homes = [
-        (
-            member.home,
-            NewHome(
-                member=member.member,
-                node="n1",
-                listen=f"/ip4/{LOOPBACK}/tcp/{port}",
-                namespaces=(OUTSIDE,) if member == folder.first else (),
-                purpose=PURPOSE,
-            ),
-        )
-        for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True)
-    ]
+    homes: list[tuple[Home, NewHome]] = []
+    for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True):
+        listen, namespaces = f"/ip4/{LOOPBACK}/tcp/{port}", (OUTSIDE,) if member == folder.first else ()
+        settings = NewHome(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
+        homes.append((member.home, settings))
     file, _ = found_coalition(wanted, homes)
     write_coalition(folder.coalition, file)
     return file
@@ -117,9 +110,8 @@ def require_resumable(folder: DevFolder) -> None:
             raise ConfigError(
                 f"{member.home.path} is the node directory of {config.member}, not of {member.member}"
             )
-        listen = config.listen
         remedy = f"is `comity dev` running in {folder.path} already? Else `listen` in {member.home.config}"
-        require_free_port(int(listen.rpartition("/")[2]), remedy)
+        require_free_port(int(config.listen.rpartition("/")[2]), remedy)
 
 
 def make_first_asset(folder: DevFolder) -> StepAnswer:

@@ -50,7 +50,7 @@ class Child:
     name: str
     process: subprocess.Popen[bytes]
     log: Path
-    _read: bytes = field(default=b"")
+    _read: bytes = b""
 
     @property
     def pid(self) -> int:
@@ -89,8 +89,12 @@ class Child:
                 self.process.stdin.flush()
 
     def tail(self) -> str:
-        """The end of its log, to append to a sentence."""
-        return tail_of(self.log)
+        """The last lines of its log, to append to a sentence. Empty if the log is."""
+        try:
+            lines = self.log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
+        except OSError:
+            return ""
+        return f"; the end of {self.log}:\n  " + "\n  ".join(lines) if lines else ""
 
     def end(self, deadline: float) -> None:
         """Wait until it has ended, and kill what is left of its group.
@@ -108,15 +112,6 @@ class Child:
                     pipe.close()
 
 
-def tail_of(log: Path) -> str:
-    """The last lines of a log, to append to a sentence. Empty if the log is."""
-    try:
-        lines = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
-    except OSError:
-        return ""
-    return f"; the end of {log}:\n  " + "\n  ".join(lines) if lines else ""
-
-
 @dataclass(slots=True)
 class DevProcesses:
     """All processes of one `comity dev`."""
@@ -132,15 +127,8 @@ class DevProcesses:
             ProcessEndedError: a node does not answer.
         """
         for member in self.folder.members:
-            words = (
-                *comity_words(),
-                "node",
-                "start",
-                "--home",
-                str(member.home.path),
-                "--json",
-                "--until-eof",
-            )
+            home = str(member.home.path)
+            words = (*comity_words(), "node", "start", "--home", home, "--json", "--until-eof")
             # A node that nobody knows of would write into the folder after it was cleared.
             with uninterrupted():
                 self.nodes[member.member] = start_process(

@@ -50,12 +50,10 @@ def public_keys(bundle: Bundle) -> list[dict[str, str]]:
     for record in (*bundle.epochs, *bundle.records):
         if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):
             body = decode_body(record)
-            naming: list[tuple[str, object]] = (
-                [(m.id, m) for m in body.members]
-                if isinstance(body, Epoch)
-                else [(record.header.member, body)]
-            )
-            keys += [(key, member, kind) for member, part in naming for key in _keys_in(part)]
+            if isinstance(body, Epoch):
+                keys += [(key, member.id, kind) for member in body.members for key in _keys_in(member)]
+            else:
+                keys += [(key, record.header.member, kind) for key in _keys_in(body)]
     return [described_key(*entry) for entry in dict.fromkeys(keys)]
 
 

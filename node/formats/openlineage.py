@@ -110,9 +110,8 @@ class RunEvents:
         """The start and the partition of each result under a permit."""
         after, member = b"", self._records.header(permit).member
         while page := self.store.about(permit, "actuation", member=member, execution=True, after=after):
-            yield from (
-                (body.start, body.partition) for body in (self._records.body(r.id, Actuation) for r in page)
-            )
+            bodies = (self._records.body(record.id, Actuation) for record in page)
+            yield from ((body.start, body.partition) for body in bodies)
             after = page[-1].id
 
     def _runs(self, start: bytes) -> dict[str, _Run]:

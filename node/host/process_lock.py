@@ -43,10 +43,8 @@ def has_process(home: Path) -> bool:
         return False
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except OSError:
-        return False
+    except OSError as exc:
+        return isinstance(exc, BlockingIOError)
     finally:
         os.close(descriptor)
     return False

@@ -193,9 +193,9 @@ class Webserver:
             if fits and any(candidate.name == job for candidate in node.jobs):
                 places.append(place)
         if not places:
-            raise ConfigError(
-                f"no code location of {self.url} has a job {job!r}" + _in_place(location, repository)
-            )
+            where = "/".join(filter(None, (location, repository)))
+            within = f" in {where}" if where else ""
+            raise ConfigError(f"no code location of {self.url} has a job {job!r}{within}")
         if len(places) > 1:
             where = ", ".join(f"{place.location}/{place.repository}" for place in places[:8])
             raise ConfigError(f"job {job!r} is in {where}: name one with --location and --repository")
@@ -225,11 +225,8 @@ class Webserver:
         if path is None:
             return
         keys = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
-        known = [
-            key
-            for asset in self._read(keys, list[_Keys], f"lists no partitions of {'/'.join(path)}")
-            for key in asset.partitionKeys
-        ]
+        partitioned = self._read(keys, list[_Keys], f"lists no partitions of {'/'.join(path)}")
+        known = [key for asset in partitioned for key in asset.partitionKeys]
         if partition in known:
             return
         some = ", ".join(known[-PARTITIONS_SHOWN:]) or "none yet"
@@ -253,7 +250,7 @@ class Webserver:
             "jobName": wanted.place.job,
         }
         if wanted.assets:
-            selector["assetSelection"] = [{"path": name.split("/")} for name in wanted.assets]
+            selector["assetSelection"] = _paths(wanted.assets)
         params = {
             "selector": selector,
             "mode": "default",
@@ -343,11 +340,6 @@ def _job_selector(place: Place) -> dict[str, str]:
 def _paths(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
     """Asset keys in Dagster's form. None stands for all assets of the job."""
     return [{"path": name.split("/")} for name in assets] or None
-
-
-def _in_place(location: str, repository: str) -> str:
-    where = "/".join(name for name in (location, repository) if name)
-    return f" in {where}" if where else ""
 
 
 def _json_object(data: bytes) -> dict[str, Any]:

@@ -140,27 +140,19 @@ def _of_one(policy: Policy, member: str) -> Policy:
 
     It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.
     """
-    return msgspec.structs.replace(
-        policy,
-        sealed=(),
-        recognises=(),
-        critical=(),
-        assets=tuple(
-            msgspec.structs.replace(rule, pattern=f"{member}/{rule.pattern.removeprefix('*/')}")
-            if rule.pattern.startswith("*/")
-            else rule
-            for rule in policy.assets
-        ),
+    assets = tuple(
+        msgspec.structs.replace(rule, pattern=f"{member}/{rule.pattern.removeprefix('*/')}")
+        if rule.pattern.startswith("*/")
+        else rule
+        for rule in policy.assets
     )
+    return msgspec.structs.replace(policy, sealed=(), recognises=(), critical=(), assets=assets)
 
 
 def _write_default_rules(place: Path) -> Path:
     """A folder with rules that cover everything and permit it, for a project without rules."""
     place.mkdir(mode=0o700, exist_ok=True)
-    for name, text in (
-        (POLICY_FILE, _EVERYTHING),
-        ("policy.cedar", _PERMITTED),
-        (TAXONOMY_FILE, TAXONOMY_TEMPLATE),
-    ):
-        write_file(place / name, text.encode())
+    write_file(place / POLICY_FILE, _EVERYTHING.encode())
+    write_file(place / "policy.cedar", _PERMITTED.encode())
+    write_file(place / TAXONOMY_FILE, TAXONOMY_TEMPLATE.encode())
     return place

@@ -71,10 +71,8 @@ def unsent(core: CoalitionCore, sent: Position, last: Position) -> tuple[list[by
     stop = min(
         sent.records + RECORDS_TOGETHER, failure.records_before if failure is not None else last.records
     )
-    ids, later = (
-        core.store.own_log(core.coalition, "execution", first, RECORDS_TOGETHER)
-        for first in (sent.records, stop)
-    )
+    ids = core.store.own_log(core.coalition, "execution", sent.records, RECORDS_TOGETHER)
+    later = core.store.own_log(core.coalition, "execution", stop, RECORDS_TOGETHER)
     # Pruning leaves gaps in the log, so the first answer may reach beyond `stop`.
     return [record for record in ids if record not in later], Position(stop, number)
 

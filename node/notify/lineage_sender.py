@@ -46,11 +46,11 @@ class LineageSender:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send until cancelled. The task has started when the outbox exists."""
         core, call = self._service.core, self._service.call
-        sent = await call(partial(outbox.begin, core))
+        sent = await call(outbox.begin, core)
         task_status.started()
         while True:
             # The worker notes a place in the same call as its version, so all places up to `last` are stored.
-            last = await call(partial(outbox.end, core))
+            last = await call(outbox.end, core)
             if sent.records >= last.records and sent.failures >= last.failures:
                 await trio.sleep(LOOK_EVERY_S)
                 continue
@@ -61,7 +61,7 @@ class LineageSender:
             events = _encoded(maker, due)
             while body := await trio.to_thread.run_sync(next, events, b""):
                 await self._deliver(body)
-            await call(partial(outbox.mark_sent, core, sent := after))
+            await call(outbox.mark_sent, core, sent := after)
 
     def _realm_of(self, slot: Slot) -> str:
         """Events are made in a thread of their own, and only the worker thread may look into other coalitions."""

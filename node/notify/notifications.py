@@ -26,7 +26,6 @@ from comity.node.views import node_state as views
 from comity.node.views import waiting_list
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.protocol.bodies.execution import Actuation, Intent
-from comity.protocol.writing.verified import VerifiedRecord
 
 Event: TypeAlias = Literal["waits", "held", "declined", "refused", "decided", "taken_back", "marked"]
 Json: TypeAlias = Any
@@ -95,7 +94,7 @@ def situation(
         record = core.holdings.get(bytes.fromhex(name), Intent)
         if record is None:
             continue
-        if _is_settled(core, record):
+        if standing_of(core, record) in _SETTLED:
             settled[name] = views.intent_row(core, record)
         elif name not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
             approved.add(name)
@@ -130,10 +129,6 @@ def _causes(core: CoalitionCore, row: Json) -> Json:
 def _name_of(row: Json) -> str:
     """The key under which a row is remembered: its intent, or the run and step if a held step has no intent."""
     return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}{row.get('version', '')}"
-
-
-def _is_settled(core: CoalitionCore, record: VerifiedRecord[Intent]) -> bool:
-    return standing_of(core, record) in _SETTLED
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,17 +169,13 @@ class IntentChanges:
     def __init__(self, waited: Iterable[str] = (), begun: Situation | None = None) -> None:
         self._told: dict[str, _LastNotification] = dict.fromkeys(waited, _BEFORE)
         self._refused: set[str] | None = set(begun.refused) if begun is not None else None
-        self._wrong: frozenset[str] | None = begun.wrong if begun is not None else None
+        self.wrong: frozenset[str] | None = begun.wrong if begun is not None else None
+        """The versions that are known to be wrong; None before the first look."""
 
     @property
     def told(self) -> tuple[str, ...]:
         """The intents that were reported as waiting."""
         return tuple(self._told)
-
-    @property
-    def wrong(self) -> AbstractSet[str] | None:
-        """The versions that are known to be wrong; None before the first look."""
-        return self._wrong
 
     def news(self, now: Situation) -> list[IntentNews]:
         """Return what is to be reported, and remember that it was reported."""
@@ -218,8 +209,8 @@ class IntentChanges:
                 news.append(
                     IntentNews("marked" if row["version"]["state"] == "marked" else "taken_back", row)
                 )
-        known = now.wrong if self._wrong is None else self._wrong | set(now.wrong_told)
-        self._wrong = known & now.wrong
+        known = now.wrong if self.wrong is None else self.wrong | set(now.wrong_told)
+        self.wrong = known & now.wrong
         while len(self._told) > REMEMBERED_MAX:
             del self._told[next(iter(self._told))]
         return news
@@ -253,7 +244,7 @@ class Notifier:
         """Record the present situation, before the node does anything."""
 
         async def look() -> None:
-            self._changes = await self.service.call(partial(teller_from_here, self.service.core))
+            self._changes = await self.service.call(teller_from_here, self.service.core)
 
         await self.service.unharmed("this node", look)
 
@@ -270,10 +261,10 @@ class Notifier:
 
     async def _tell(self, webhook: Webhook) -> None:
         core, changes = self.service.core, self._changes
-        seen = await self.service.call(partial(situation, core, changes.told, changes.wrong))
+        seen = await self.service.call(situation, core, changes.told, changes.wrong)
         for news in changes.news(seen):
             # Decided intents are looked up only now: their reasons cost more than the rest of a look.
-            causes = await self.service.call(partial(_causes, core, news.row))
+            causes = await self.service.call(_causes, core, news.row)
             webhook.put(self._message(news, causes, core.clock.now()), news.row["member"])
 
     def _message(self, news: IntentNews, causes: Json, now: int) -> Json:

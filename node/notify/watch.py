@@ -52,7 +52,8 @@ class Watch:
         self._service = service
         self._streams = 0
         self._wanted = trio.Event()
-        self._changed = trio.Event()
+        self.changed = trio.Event()
+        """The event that is set when something is new next."""
         self._seen = b""
 
     async def run(self) -> None:
@@ -71,8 +72,8 @@ class Watch:
         seen = sha256(await self._service.call(lambda: stamp(core)) + connected)
         if seen != self._seen:
             self._seen = seen
-            self._changed.set()
-            self._changed = trio.Event()
+            self.changed.set()
+            self.changed = trio.Event()
 
     def require_place(self) -> None:
         """Check that one more stream may begin.
@@ -93,16 +94,11 @@ class Watch:
         finally:
             self._streams -= 1
 
-    @property
-    def changed(self) -> trio.Event:
-        """The event that is set when something is new next."""
-        return self._changed
-
     async def news(self, within_s: float, changed: trio.Event) -> bool:
         """Wait at most `within_s` seconds for something new. Returns whether there is anything new.
 
         Args:
-            changed: the property of that name, read before the caller looked for the last time. News that came
+            changed: the attribute of that name, read before the caller looked for the last time. News that came
                 meanwhile then ends the wait at once.
         """
         with trio.move_on_after(within_s):

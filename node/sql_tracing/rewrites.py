@@ -305,10 +305,10 @@ def _mark_shadowed(select: Any, dialect: str) -> None:
     for item in select.selects:
         is_spread = _may_spread(item, dialect)
         read = [doubt()] if item.find(exp.Query, exp.TableColumn) else list(item.find_all(exp.Column))
-        if stem(item.alias) in repeated or spread:
-            _add_sources(
-                item, [doubt()] if stem(item.alias) in repeated else [column.copy() for column in spread]
-            )
+        if stem(item.alias) in repeated:
+            _add_sources(item, [doubt()])
+        elif spread:
+            _add_sources(item, [column.copy() for column in spread])
         spread += read if is_spread else ()
 
 

@@ -28,11 +28,9 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     (tree,) = (
         part for part in sqlglot.parse(sql, read=dialect) if part and not isinstance(part, exp.Semicolon)
     )
-    if (
-        isinstance(tree, exp.Command)
-        or not tree.find(exp.Query, exp.Table)
-        or any(map(_hides_name, tree.walk()))
-    ):
+    if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table):
+        raise UnsureError
+    if any(map(_hides_name, tree.walk())):
         raise UnsureError
     has_lists = any(
         call.name == MACRO and isinstance(call.parent, exp.Select) for call in tree.find_all(exp.Anonymous)
@@ -145,11 +143,8 @@ def _matched(columns: _Columns, result: Sequence[str], most: frozenset[str], *, 
     unnamed = [read for name, read in columns if name.startswith(UNNAMED)]
     by_own_name, matched = dict(columns), _Columns()
     for name, (there, read) in pairs:
-        if (
-            stem(name) not in repeated
-            and name.lower() in by_own_name
-            and (there == name.lower() or not unnamed)
-        ):
+        is_unique = stem(name) not in repeated and name.lower() in by_own_name
+        if is_unique and (there == name.lower() or not unnamed):
             matched.append((name, by_own_name[name.lower()]))
         else:
             alike = [sources for other, sources in columns if stem(other) == stem(name)] + unnamed

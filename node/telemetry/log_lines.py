@@ -194,10 +194,7 @@ def configure_log(level: LogLevel, to: TextIO | RotatedFile, shape: LogFormat = 
 def bounded(_: Any, __: str, fields: EventDict) -> EventDict:
     """Cut values that are too long for a line. Numbers and booleans stay as they are."""
     for name, value in fields.items():
-        if name == "exception":
-            fields[name] = str(value)[-TRACE_MAX:]
-        elif not isinstance(value, bool | int | float):
-            fields[name] = _short(value)
+        fields[name] = str(value)[-TRACE_MAX:] if name == "exception" else _short(value)
     return fields
 
 

@@ -66,12 +66,7 @@ class Metrics:
     def __init__(self) -> None:
         registry = self.registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        self._decisions()
-        self._members()
-        self._records()
-        self._process()
 
-    def _decisions(self) -> None:
         self.decisions = self._tally("comity_decisions_total")
         self.decision_seconds = self._histogram("comity_decision_seconds", _DECISION_S)
         self.settled = self._tally("comity_intents_settled_total")
@@ -84,7 +79,6 @@ class Metrics:
         self.waiting_for = self._level("comity_intents_waiting_for")
         self.oldest_waiting = self._gauge("comity_intent_oldest_waiting_seconds")
 
-    def _members(self) -> None:
         self.quorum_reachable = self._gauge("comity_quorum_reachable")
         self.members = self._level("comity_member_reachable")
         self.members_read = self._level("comity_member_read_timestamp_seconds")
@@ -97,7 +91,6 @@ class Metrics:
         self.received = self._tally("comity_requests_received_total")
         self.bytes = self._tally("comity_peer_bytes_total")
 
-    def _records(self) -> None:
         self.admitted = self._tally("comity_records_admitted_total")
         self.adverse = self._tally("comity_adverse_records_total")
         self.rejected = self._tally("comity_records_rejected_total")
@@ -110,7 +103,6 @@ class Metrics:
         self.log_unwitnessed = self._level("comity_log_unwitnessed_seconds")
         self.set_back = self._gauge("comity_store_set_back")
 
-    def _process(self) -> None:
         self.queue = self._gauge("comity_worker_queue_calls")
         self.call_seconds = self._histogram("comity_worker_call_seconds", _CALL_S)
         self.commit_seconds = self._histogram("comity_store_commit_seconds", _COMMIT_S)

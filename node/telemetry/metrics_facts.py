@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +16,6 @@ from prometheus_client import generate_latest
 from comity.attestation.machines.tracked_intent import UNDECIDED, TrackedIntent
 from comity.node.client.answers import LogStatus
 from comity.node.core.coalitions import certificate_end
-from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.held_run_lookup import held_runs
@@ -49,9 +47,9 @@ class _Standing:
     voting: bool
     complete: bool
     accused: int
-    wrong: dict[str, int]
-    waiting: dict[str, int]
-    needs: dict[str, int]
+    wrong: Counter[str]
+    waiting: Counter[str]
+    needs: Counter[str]
     oldest_s: float
     certificate_expires: int
     credential_expires: dict[str, int]
@@ -72,9 +70,9 @@ class Facts:
         metrics: Metrics,
         service: Service,
         *,
-        stores: Callable[[], Iterable[Path]] = tuple,
-        queue: Callable[[], int] = lambda: 0,
-        known: Callable[[], int] = lambda: 0,
+        stores: Callable[[], Iterable[Path]],
+        queue: Callable[[], int],
+        known: Callable[[], int],
     ) -> None:
         self._metrics = metrics
         self._service = service
@@ -111,39 +109,40 @@ class Facts:
         async with self._turn:
             if time.monotonic() - self._read_at >= FRESH_S:
                 waiting = self._queue()
-                self._set(await self._service.call(partial(_node_standing, self._service)), waiting)
+                self._set(await self._service.call(_standings, self._service), waiting)
                 self._text = await trio.to_thread.run_sync(generate_latest, self._metrics.registry)
                 self._read_at = time.monotonic()
             return self._text
 
-    def _set(self, standing: _Standing, queue: int) -> None:
+    def _set(self, parts: list[_Standing], queue: int) -> None:
+        """Set the series over all coalitions: the sum of what is counted, and otherwise the worst value."""
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)
         metrics.store_bytes.set(sum(map(_size, self._stores())))
-        free, whole = _disk_space(next(iter(self._stores()), None))
+        free, whole = _disk_space(next(iter(self._stores())))
         metrics.disk_free.set(free)
         metrics.disk.set(whole)
         metrics.peers_known.set(self._known())
         metrics.peers_connected.set(sum(len(service.connected_nodes()) for service in self._service.all()))
-        metrics.members.set({name: float(is_up) for name, is_up in standing.members.items()})
-        metrics.members_read.set({name: float(at) for name, at in standing.read_at.items()})
-        metrics.quorum_reachable.set(standing.has_quorum)
-        metrics.voting.set(standing.voting)
-        metrics.governance.set(standing.complete)
-        metrics.waiting.set({word: float(standing.waiting.get(word, 0)) for word in UNDECIDED})
-        metrics.waiting_for.set({word: float(count) for word, count in standing.needs.items()})
-        metrics.oldest_waiting.set(standing.oldest_s)
-        metrics.accused.set(standing.accused)
-        metrics.versions_wrong.set({state: float(standing.wrong.get(state, 0)) for state in STATES})
-        metrics.epoch.set(standing.epoch)
-        logs, now = standing.logs.items(), core.clock.now()
+        metrics.members.set(_least(part.members for part in parts))
+        metrics.members_read.set(_least(part.read_at for part in parts))
+        metrics.quorum_reachable.set(all(part.has_quorum for part in parts))
+        metrics.voting.set(all(part.voting for part in parts))
+        metrics.governance.set(all(part.complete for part in parts))
+        metrics.waiting.set({word: sum(part.waiting[word] for part in parts) for word in UNDECIDED})
+        metrics.waiting_for.set(sum((part.needs for part in parts), Counter[str]()))
+        metrics.oldest_waiting.set(max(part.oldest_s for part in parts))
+        metrics.accused.set(sum(part.accused for part in parts))
+        metrics.versions_wrong.set({state: sum(part.wrong[state] for part in parts) for state in STATES})
+        metrics.epoch.set(sum(part.epoch for part in parts))
+        logs, now = [named for part in parts for named in part.logs.items()], core.clock.now()
         metrics.log_records.set({name: log["size"] for name, log in logs})
         metrics.log_witnessed.set({name: log["witnessed"] for name, log in logs})
         since = {name: log["unwitnessed_since"] if log["witnesses"] else 0 for name, log in logs}
         metrics.log_unwitnessed.set({name: max(0, now - (at or now)) for name, at in since.items()})
         metrics.set_back.set(any(log["set_back"] for _, log in logs))
-        metrics.certificate_expires.set(standing.certificate_expires)
-        metrics.credential_expires.set({kind: float(at) for kind, at in standing.credential_expires.items()})
+        metrics.certificate_expires.set(min(part.certificate_expires for part in parts))
+        metrics.credential_expires.set(_least(part.credential_expires for part in parts))
         metrics.clock.set(core.clock.seconds())
         metrics.started.set(core.clock.started)
         dropped = lines_dropped()
@@ -157,10 +156,8 @@ def _size(store: Path) -> int:
     return sum(file.stat().st_size for file in files if file.exists())
 
 
-def _disk_space(store: Path | None) -> tuple[int, int]:
+def _disk_space(store: Path) -> tuple[int, int]:
     """Return the free bytes on the store's disk for this user, and the disk's size. Both are 0 if it cannot be read."""
-    if store is None:
-        return 0, 0
     try:
         disk = os.statvfs(store.parent)
     except OSError:
@@ -169,25 +166,8 @@ def _disk_space(store: Path | None) -> tuple[int, int]:
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
-def _node_standing(service: Service) -> _Standing:
-    """The state of a node over its coalitions: the sum of what is counted, and otherwise the worst value."""
-    parts = [_standing(service.of(core)) for core in service.core.coalitions.present()]
-    return _Standing(
-        members=_least(part.members for part in parts),
-        read_at=_least(part.read_at for part in parts),
-        has_quorum=all(part.has_quorum for part in parts) and not service.core.coalitions.out,
-        epoch=sum(part.epoch for part in parts),
-        voting=all(part.voting for part in parts),
-        complete=all(part.complete for part in parts),
-        accused=sum(part.accused for part in parts),
-        wrong=sum((Counter(part.wrong) for part in parts), Counter[str]()),
-        waiting=sum((Counter(part.waiting) for part in parts), Counter[str]()),
-        needs=sum((Counter(part.needs) for part in parts), Counter[str]()),
-        oldest_s=max(part.oldest_s for part in parts),
-        certificate_expires=min(part.certificate_expires for part in parts),
-        credential_expires=_least(part.credential_expires for part in parts),
-        logs={name: log for part in parts for name, log in part.logs.items()},
-    )
+def _standings(service: Service) -> list[_Standing]:
+    return [_standing(service.of(core)) for core in service.core.coalitions.present()]
 
 
 def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
@@ -202,33 +182,30 @@ def _standing(service: Service) -> _Standing:
     met = dict.fromkeys(service.connected_nodes(), PeerConnection(connected=True, since=now))
     open_ones = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
     is_unique = all(other.name != core.name for other in core.coalitions.beside(core))
+    has_quorum = len(reachable & voting_members(core)) >= epoch.quorum and not undecidable(core, met)
+    # A held run may have had several intents, or have none.
+    since = [*(tracked.intent.header.at for tracked in open_ones), *(run.since for run in held_runs(core))]
     return _Standing(
         members={name: name in reachable for name in epoch.members},
         read_at={name: service.read_to_end.get(name, 0) for name in epoch.members if name != own},
-        has_quorum=len(reachable & voting_members(core)) >= epoch.quorum and not undecidable(core, met),
+        has_quorum=has_quorum and not core.coalitions.out,
         epoch=epoch.number,
         voting=core.voter.votes(now) and not core.is_set_back,
         complete=core.holdings.governance() is not None,
         accused=len(proofs_held(core)),
-        wrong=dict(Counter(version.state for version in own_wrong(core) if version.newest)),
-        waiting=dict(Counter(tracked.standing for tracked in open_ones)),
+        wrong=Counter[str](version.state for version in own_wrong(core) if version.newest),
+        waiting=Counter[str](tracked.standing for tracked in open_ones),
         needs=_needs(open_ones),
-        oldest_s=max((now - since for since in _waits_since(core, open_ones)), default=0),
+        oldest_s=now - min(since, default=now),
         certificate_expires=certificate_end(core) or 0,
         credential_expires=credential_ends(core, now),
         logs={core.name if is_unique else core.coalition.hex()[:8]: log} if (log := log_status(core)) else {},
     )
 
 
-def _waits_since(core: CoalitionCore, open_ones: list[TrackedIntent]) -> Iterator[int]:
-    """Yield since when each intent and each held run waits. A held run may have had several intents, or have none."""
-    yield from (tracked.intent.header.at for tracked in open_ones)
-    yield from (held.since for held in held_runs(core))
-
-
-def _needs(open_ones: list[TrackedIntent]) -> dict[str, int]:
+def _needs(open_ones: list[TrackedIntent]) -> Counter[str]:
     """Count the intents by need. An intent that needs two approvals is counted once for `approval`."""
     counted: Counter[str] = Counter()
     for tracked in open_ones:
         counted.update({need.code if need.code in NEEDS else OTHER for need in tracked.needs})
-    return dict(counted)
+    return counted

@@ -6,7 +6,6 @@ that variable, nothing is sent. `WATCHDOG_USEC` says how long the manager waits 
 
 from __future__ import annotations
 
-import contextlib
 import socket
 from collections.abc import Mapping
 from typing import Final
@@ -91,7 +90,7 @@ class Readiness:
             return
         name = f"\0{self._address[1:]}" if self._address[0] == "@" else self._address
         try:
-            with contextlib.closing(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)) as sender:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 # A manager that does not read must not hold up the event loop.
                 sender.setblocking(False)
                 sender.sendto(text.encode(), name)

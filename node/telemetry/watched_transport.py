@@ -78,7 +78,8 @@ class WatchedTransport:
     def __init__(self, transport: RunningTransport, metrics: Metrics) -> None:
         self._transport = transport
         self._metrics = metrics
-        self._known = 0
+        self.known = 0
+        """How many peers are known, connected or not."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -87,11 +88,6 @@ class WatchedTransport:
     @property
     def gossip(self) -> Gossip | None:
         return self._transport.gossip
-
-    @property
-    def known(self) -> int:
-        """How many peers are known, connected or not."""
-        return self._known
 
     def for_coalition(self, coalition: bytes, handler: Handler) -> WatchedTransport:
         return WatchedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
@@ -140,7 +136,7 @@ class WatchedTransport:
 
     def set_peers(self, peers: Sequence[Peer]) -> None:
         self._transport.set_peers(peers)
-        self._known = len(peers)
+        self.known = len(peers)
 
     def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
         return self._transport.subscribe()

@@ -125,11 +125,9 @@ def _seccomp(libc: Any) -> bool:
     column, machine, clone, fcntl = _MACHINES[platform.machine()]
     numbers = [int(word) for word in _SYSTEM_CALLS.split()[column::3] if word != "-"]
     load, if_equal, if_bits, answer = 0x20, 0x15, 0x45, 0x06
-    allow, absent, kill = (
-        (answer, 0, 0, 0x7FFF0000),
-        (answer, 0, 0, 0x00050000 | 38),
-        (answer, 0, 0, 0x80000000),
-    )
+    allow = answer, 0, 0, 0x7FFF0000
+    absent = answer, 0, 0, 0x00050000 | 38
+    kill = answer, 0, 0, 0x80000000
     number, architecture, first, second = ((load, 0, 0, at) for at in (0, 4, 16, 24))
     program = [architecture, (if_equal, 1, 0, machine), kill, number]
     for syscall in numbers:

@@ -61,10 +61,10 @@ class ExtractTable:
 
     files: Sequence[str]
     columns: Sequence[str]
-    pseudonyms: frozenset[Replaced]
-    keys: frozenset[str]
-    lists: frozenset[tuple[str, str]]
     by_agent: bool
+    pseudonyms: frozenset[Replaced] = frozenset()
+    keys: frozenset[str] = frozenset()
+    lists: frozenset[tuple[str, str]] = frozenset()
 
     def batches(self, column: str) -> Iterator[Table]:
         for name in self.files:
@@ -108,7 +108,7 @@ def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> 
         if term.code in LISTS
         for name in columns_of(term.parameters, columns)
     }
-    table = ExtractTable(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
+    table = ExtractTable(files, columns, bool(values.by_agent()), lists=frozenset(lists))
     changes = changes_in((term for term in permitted.obligations if term.code not in CONDITIONS), columns)
     kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
     earlier = [replace(note, lists=()) for note in values.replaced() if note.code == PSEUDONYM]
@@ -203,9 +203,7 @@ class Result:
         earlier = Earlier(sorted(note for table in self.tables for note in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
         met = lists_met([({any_case(name) for name in table.columns}, table.lists) for table in self.tables])
-        result = ExtractTable(
-            [file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True
-        )
+        result = ExtractTable([file], list(self.sources), by_agent=True)
         terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
         for term in permitted.obligations:
             is_met = term.code in LISTS and _list_of(term, values) in met

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -25,7 +25,6 @@ from comity.protocol.deciding.value_obligations import (
 from comity.protocol.errors import ComityError
 from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import assets_as_written
-from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import ExtractTable, Result, served, still_to_meet
 from comity.steps.agent_queries.sources import Source, WantedPartition
@@ -110,19 +109,12 @@ def fill(
         types.finish(files)
     for table in tables:
         permitted = outputs[table.asset].permitted
-        name, member = (
-            assets_as_written(table.path if table.is_own else table.asset),
-            permitted.asset.partition("/")[0],
-        )
+        name = assets_as_written(table.path if table.is_own else table.asset)
+        member = permitted.asset.partition("/")[0]
         step = Replaced(PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True)
         extract.served[table.asset] = served(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
         outputs[asset].discard(_measured(files), TermForm("extract_served"), passed=True)
-
-
-def compared(extract: Extract, assets: Iterable[str]) -> str:
-    """As `extract_values.compared`, for the tables that a statement names."""
-    return extract_values.compared(extract.served[asset] for asset in set(assets))
 
 
 def read_partition(
@@ -184,16 +176,10 @@ def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermFor
         for term in still_to_meet(permitted)
         for part in (_within(term, value.schema.names) if (term.code, term.parameters) in counted else [term])
     ]
-    met = [
-        *met,
-        *(
-            part
-            for term in met
-            if term.code not in VALUE_OBLIGATIONS
-            for part in _within(term, value.schema.names)
-        ),
-    ]
     same = [(term.code, term.parameters) for term in met if term.code not in LISTS]
+    for term in met:
+        if term.code not in VALUE_OBLIGATIONS:
+            same += [(part.code, part.parameters) for part in _within(term, value.schema.names)]
     if all(term.code in REPLACEMENTS or (term.code, term.parameters) in same for term in left):
         left = [term for term in left if "distinct" not in term.parameters]
     return restricted(value, replace(permitted, obligations=left)).table

@@ -178,15 +178,12 @@ class _Look:
         rows, earlier = int(more.sum()), np.sort(self._hashes(old, shared))
         more -= np.searchsorted(earlier, values, "right") - np.searchsorted(earlier, values)
         added = int(more[more > 0].sum())
-        part.counts = {"added": added, "removed": len(earlier) - rows + added}
+        removed = len(earlier) - rows + added
+        part.counts = {"added": added, "removed": removed}
         part.columns = self._names[:COLUMNS_SHOWN]
         part.rows = new.cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
         part.notes += ["Rows are compared in the columns that both versions have."] * any(changed.values())
-        part.notes.append(
-            "Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.".format_map(
-                part.counts
-            )
-        )
+        part.notes.append(f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.")
         part.notes += ["Examples of added rows:"] * bool(added)
 
     def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
@@ -211,12 +208,8 @@ def _hashed(chunks: Any, key: str) -> Any:
     kind, has_value = column.type, column.is_valid().to_numpy(zero_copy_only=False)
     if pa.types.is_primitive(kind) and not pa.types.is_null(kind) and kind.bit_width in (8, 16, 32, 64):
         bits = column.view(f"int{kind.bit_width}").fill_null(0).to_numpy().astype(np.uint64)
-        return (
-            pd.util.hash_array(
-                pd.util.hash_array(bits ^ np.uint64(int(key, 16))) + np.uint64(int(key[::-1], 16))
-            )
-            * has_value
-        )
+        mixed = pd.util.hash_array(bits ^ np.uint64(int(key, 16)))
+        return pd.util.hash_array(mixed + np.uint64(int(key[::-1], 16))) * has_value
     if pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType):
         texts = pa.array(map(_text, column), pa.large_string())
     else:

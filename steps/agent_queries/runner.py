@@ -45,7 +45,7 @@ from comity.node.client.runner_forms import (
 )
 from comity.node.subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
-from comity.steps.agent_queries import extracts
+from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
 from comity.steps.agent_queries.projects import Project
 from comity.steps.agent_queries.result_rows import looked
@@ -231,7 +231,9 @@ class Runner:
             # No record tells of a version that was sealed in place, by the rules of another coalition.
             self._move_to_memory()
             extract = self._extract(job)
-        warning = extracts.compared(extract, [asset for _, asset in job.names])
+        warning = extract_values.compared(
+            extract.served[asset] for asset in {asset for _, asset in job.names}
+        )
         done = self._run_over(extract, job)
         return done if done.code else msgspec.structs.replace(done, message=warning)
 

@@ -34,14 +34,8 @@ _BESIDE_MB: Final = 512
 """Memory beside DuckDB's own account: Python, the stacks of threads, and the answer."""
 _THREADS_MAX: Final = 4
 _EXACT: Final = 2**53
-_NUMBERS: Final = frozenset(
-    {"BOOLEAN", "FLOAT", "DOUBLE"}
-    | {
-        f"{sign}{size}"
-        for sign in ("", "U")
-        for size in ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
-    }
-)
+_INTEGERS: Final = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
+_NUMBERS: Final = frozenset({"BOOLEAN", "FLOAT", "DOUBLE", *_INTEGERS, *(f"U{size}" for size in _INTEGERS)})
 _PLAIN: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
 """The beginnings of types whose text cannot be a sentence."""
 

@@ -114,21 +114,17 @@ def sources_at(paths: Sequence[str]) -> list[Source]:
 def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | bytes | None:
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
     path = assets_as_written(job.asset).split("/")[1:]
-    for folder in (
-        _Folder(Path(root)) for root in (*settings.data, settings.results) if Path(root).is_absolute()
-    ):
-        for place in folder.places(job.asset, path, job.partition):
+    for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
+        for place in _Folder(root).places(job.asset, path, job.partition):
             for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
                 with contextlib.suppress(OSError, FileError):
                     sealed = sealed_in(candidate, file := OpenFile(candidate))
                     is_candidate = sealed is None and file.size == version.size
                     if is_candidate and salted(file.digest(), salt_beside(candidate)) == version.digest:
                         return file
-                    if (
-                        sealed is not None
-                        and sealed.digest == version.digest
-                        and sealed.heading in dict(job.keys)
-                    ):
+                    if sealed is None or sealed.digest != version.digest:
+                        continue
+                    if sealed.heading in dict(job.keys):
                         return sealed.opened(dict(job.keys)[sealed.heading]).data
     return None
 

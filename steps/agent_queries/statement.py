@@ -42,11 +42,6 @@ def _parts(
         yield from _parts([child for name, child in part.items() if name != "cte_map"], local)
 
 
-def _kind(part: dict[str, Any]) -> str:
-    kind = part.get("type")
-    return kind if isinstance(kind, str) else ""
-
-
 def table_names(tree: Any) -> list[list[str]]:
     """The names of the tables of a query, each in its parts.
 
@@ -55,13 +50,13 @@ def table_names(tree: Any) -> list[list[str]]:
     """
     tables: dict[tuple[str, ...], None] = {}
     for part, local in _parts(tree):
-        kind = _kind(part)
+        kind = part.get("type")
+        if not isinstance(kind, str):
+            continue
         if kind.endswith("_NODE") and kind not in _QUERIES:
             raise StatementError("not_a_query", f"{kind.partition('_')[0]} is not run here: write one SELECT")
-        if (
-            kind == "TABLE_FUNCTION"
-            and (name := part["function"].get("function_name")) not in TABLE_FUNCTIONS
-        ):
+        name = part["function"].get("function_name") if kind == "TABLE_FUNCTION" else None
+        if kind == "TABLE_FUNCTION" and name not in TABLE_FUNCTIONS:
             why = f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
             raise StatementError("not_a_query", why)
         if kind == "SHOW_REF" and not part.get("query"):

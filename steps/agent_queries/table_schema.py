@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,9 +59,7 @@ def types_of(
 def _first_rows(table: Any) -> Any:
     table = reader_of(table) if isinstance(table, ParquetTable) else table
     if isinstance(table, pa.RecordBatchReader):
-        table = pa.Table.from_batches(
-            [batch for _, batch in zip(range(1), table, strict=False)], table.schema
-        )
+        table = pa.Table.from_batches(list(islice(table, 1)), table.schema)
     return table.slice(0, ROWS_SEEN)
 
 
