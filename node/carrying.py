@@ -60,7 +60,7 @@ class _CrossedVersion:
 
 @dataclass
 class _VoucherCollector:
-    """The node's work between a coalition and one that recognises it."""
+    """Collects vouchers in the coalition `lower`, for the coalition `upper` that recognises it."""
 
     upper: Service
     lower: Service
@@ -135,6 +135,7 @@ class _VoucherCollector:
         return bool(filed)
 
     def _still_wanted(self, versions: Sequence[_CrossedVersion]) -> list[ToVouch]:
+        """The crossings of those versions that are the newest of their slot, or younger than `RENEWED_DAYS`."""
         core = self.upper.core
         since = core.clock.now() - RENEWED_DAYS * DAY_S
         wanted = (
@@ -181,6 +182,7 @@ class _VoucherCollector:
     def _plan_round(
         self, checks: dict[bytes, CrossingCheck], doubted: frozenset[bytes]
     ) -> list[PendingVoucher]:
+        """Note objections, publish newer epochs and withdrawals, and return the vouchers that are due."""
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:

@@ -205,7 +205,7 @@ def problem_in(error: BaseException) -> str:
 
 
 class _HomeCore(WatchedCore):
-    """A core that notes its reach in the home."""
+    """A core that adds the asset of each own version that it admits to the home's note of its reach."""
 
     keeper: CoveredAssetsKeeper | None = None
 

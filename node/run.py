@@ -329,9 +329,9 @@ class _Node:
             write_note(home, reach)
 
     def _give_up(self, home: Home, error: Exception) -> None:
-        """Have the node start again without the coalition that has failed, if it takes part in another one.
+        """Have the node restart without the failed coalition, if it is a member of another that has not failed.
 
-        A call of one coalition may use the store of another. An error of a store names its file.
+        A call of one coalition may use the store of another. So the file in a `StoreError` decides which failed.
         """
         cause = _first_error(error)
         if isinstance(cause, StoreError):
@@ -398,7 +398,7 @@ class _Node:
 
             await nursery.start(LineageSender(service, config.openlineage_url, house.openlineage_token).run)
         await part.upkeep.refresh()
-        # All coalitions share the port. A failure to open it is none of this coalition.
+        # All coalitions share the port. A failure to open it does not count against this coalition.
         self._has_no_port = len(self._parts) == 1
         await nursery.start(transport.run)
         self._has_no_port = False
@@ -550,13 +550,11 @@ class _Node:
         return Page(self._shown, self.facts.count_request, config.page_address, sessions, provider)
 
     def _notifier(self, service: Service) -> Notifier:
-        """Tells a webhook what waits for people, how it ended, and which of their versions were found wrong."""
         from comity.node.notify.notifications import Notifier
 
         return Notifier(service, self._parts[service].watch, self.house.config, lambda: self.page.address)
 
     async def _notify(self, notifier: Notifier) -> None:
-        """Tell the webhook until cancelled."""
         from comity.node.notify.webhook import Webhook
 
         # Its messages have links to the page.

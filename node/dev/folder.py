@@ -85,8 +85,6 @@ OWNER_RULES: Final = f"""\
 
 @dataclass(frozen=True, slots=True)
 class DevMember:
-    """One of the three."""
-
     name: str
     home: Home
 
@@ -135,11 +133,7 @@ class DevFolder:
         return self.members[0]
 
     def make(self) -> None:
-        """Make the folders.
-
-        Raises:
-            ConfigError: they cannot be made.
-        """
+        """Raises: ConfigError: a folder cannot be made."""
         with translated(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for folder in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):

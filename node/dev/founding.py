@@ -76,11 +76,7 @@ def found(folder: DevFolder) -> CoalitionFile:
 
 
 def free_ports(count: int) -> list[int]:
-    """Free ports of this machine's loopback, from a random place in `PORTS` on.
-
-    Raises:
-        ConfigError: there are too few.
-    """
+    """Free ports of the loopback, from a random place in `PORTS` on. Too few are a `ConfigError`."""
     first = secrets.randbelow(len(PORTS))
     free = (port for port in (*PORTS[first:], *PORTS[:first]) if bind_problem(LOOPBACK, port) is None)
     if len(ports := list(itertools.islice(free, count))) < count:
@@ -89,11 +85,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def require_free_port(port: int, remedy: str) -> None:
-    """Check that a port of the loopback is free.
-
-    Raises:
-        ConfigError: the port is in use, or may not be used.
-    """
+    """Raise `ConfigError` if a port of the loopback is in use, or may not be used."""
     if (problem := bind_problem(LOOPBACK, port)) is not None:
         raise ConfigError(f"port {port} of {LOOPBACK} cannot be used ({problem}): {remedy}")
 

@@ -50,11 +50,7 @@ def _end_this_process() -> None:
 
 
 def signal_group(head: int, number: signal.Signals) -> None:
-    """Send a signal to a process group, even if its first process has ended.
-
-    Args:
-        head: id of the first process of the group.
-    """
+    """Send a signal to the process group that `head` leads, even if that process has ended."""
     # EPERM: on macOS, if all processes of the group have ended.
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(head, number)

@@ -121,11 +121,7 @@ class DevProcesses:
     others: list[Child] = field(default_factory=list[Child])
 
     def start_nodes(self) -> None:
-        """Start the three nodes, and wait until each answers.
-
-        Raises:
-            ProcessEndedError: a node does not answer.
-        """
+        """Start the three nodes and wait for them. Raise `ProcessEndedError` if one does not answer."""
         for member in self.folder.members:
             home = str(member.home.path)
             words = (*comity_words(), "node", "start", "--home", home, "--json", "--until-eof")

@@ -52,11 +52,7 @@ class Project(msgspec.Struct, frozen=True):
 
 
 def find_project(path: str) -> Project:
-    """Find a project by a file, a folder or the name of a module.
-
-    Raises:
-        ConfigError: there is none.
-    """
+    """Find a project by a file, a folder or the name of a module, or raise `ConfigError`."""
     target = Path(path).expanduser().absolute()
     if target.is_file():
         if target.suffix != ".py":
@@ -160,11 +156,7 @@ def _in_workspace(path: Path) -> Iterator[Project]:
 
 
 def require_packages(*, webserver: bool) -> None:
-    """Check that Dagster is installed, and the webserver if it is needed. Neither is imported.
-
-    Raises:
-        ConfigError: naming what to install.
-    """
+    """Raise `ConfigError` unless Dagster is installed, and the webserver if it is needed. Neither is imported."""
     if importlib.util.find_spec("dagster") is None:
         raise ConfigError(
             "a Dagster project cannot be read, because Dagster is not installed beside this command. Install Comity"

@@ -94,7 +94,6 @@ def governance(
         decision: the id of a permit or a refusal.
         output: an output that is permitted, or the index of a class that is not.
         sentences: what the rules say to people, by their ids.
-        made: the version that was made, if there is one.
     """
     header, decided = records.header(decision), records.decision(decision)
     intent = records.body(decided.intent, Intent)

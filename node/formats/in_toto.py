@@ -70,7 +70,7 @@ def _why_left_out(version: Version, member: str) -> str:
 
 
 def _descriptor(record: bytes, version: Actuation) -> Json:
-    """The resource descriptor of a version."""
+    """The resource descriptor of a version. It has a digest only if that is the SHA-256 of a file."""
     named = {"name": name_of(version), "uri": f"{URN}record:{record.hex()}"}
     digest = file_digest(version.content)
     return {**named, "digest": {"sha256": digest}} if digest else named

@@ -220,7 +220,7 @@ class Webserver:
             raise ConfigError(
                 f"without partitions: {', '.join(whole[:8])}; launch what has none without --partition"
             )
-        # All that one run makes by partition is partitioned alike, as Dagster has it: one asset speaks for all.
+        # In Dagster, all partitioned assets of a run have the same partitions, so one asset is enough.
         path = next((asset.assetKey.path for asset in listed if asset.isPartitioned), None)
         if path is None:
             return
@@ -303,7 +303,6 @@ class Webserver:
         return cast("dict[str, Any]", fields)
 
     def _read(self, answer: object, form: type[_T], otherwise: str) -> _T:
-        """An answer as a value of the expected type."""
         try:
             return msgspec.convert(answer, form)
         except (msgspec.ValidationError, RecursionError) as exc:
@@ -352,7 +351,6 @@ def _json_object(data: bytes) -> dict[str, Any]:
 
 
 def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
-    """The status of an answer that is no success, and its words."""
     status = f"answers with status {response.status}"
     place = response.getheader("Location", "")
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and place:
@@ -365,8 +363,6 @@ def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
 
 
 class _VisibleText(HTMLParser):
-    """Collects the text of a page that people see."""
-
     def __init__(self) -> None:
         super().__init__()
         self.found: list[str] = []

@@ -136,7 +136,7 @@ def _without_reviews(policy: Policy) -> Policy:
 
 
 def _of_one(policy: Policy, member: str) -> Policy:
-    """A policy whose patterns for every member name the only one. So assets that a project only reads stay outside.
+    """The policy for a coalition of one: `*/` in a pattern becomes the member, so only its own assets are covered.
 
     It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.
     """

@@ -133,8 +133,6 @@ def _name_of(row: Json) -> str:
 
 @dataclass(frozen=True, slots=True)
 class IntentNews:
-    """One piece of news about one intent."""
-
     event: Event
     row: Json
 

@@ -76,11 +76,7 @@ class Watch:
             self.changed = trio.Event()
 
     def require_place(self) -> None:
-        """Check that one more stream may begin.
-
-        Raises:
-            Refused: `busy`.
-        """
+        """Raise `Refused` with the code `busy` if `STREAMS_MAX` streams are open."""
         if self._streams >= STREAMS_MAX:
             raise Refused("busy", f"{STREAMS_MAX} pages are open; close one", 503)
 

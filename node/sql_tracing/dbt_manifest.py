@@ -23,8 +23,6 @@ _BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")
 
 
 class _Dagster(msgspec.Struct, frozen=True):
-    """The metadata `dagster`."""
-
     asset_key: str | tuple[str, ...] = ()
 
 
@@ -90,7 +88,6 @@ class DbtTable:
         id: dbt's unique id, such as `model.shop.orders`.
         asset: the name of the asset in Dagster, without the member's domain.
         parents: the ids of the tables that it reads, through ephemeral models, too.
-        meta: the metadata that the project states.
         columns: the metadata of each column that the project describes.
         types: the declared types of columns.
         described: reads the classes and sources of its columns, which takes some time.

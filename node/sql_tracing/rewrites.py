@@ -192,11 +192,7 @@ def _may_spread(item: Any, dialect: str) -> bool:
 
 
 def _check_stars(select: Any, *, by_place: bool) -> None:
-    """Check that sqlglot expands the stars of a query as the database does.
-
-    Raises:
-        UnsureError: it may not.
-    """
+    """Raise `UnsureError` if sqlglot may expand the stars of a query otherwise than the database does."""
     items = [part for part in select.selects if not isinstance(part, exp.Alias)]
     stars = [part.find(exp.Star) for part in items]
     tables, joins = [part.text("table") for part in items], list(scopes.find_all_in_scope(select, exp.Join))
@@ -313,11 +309,7 @@ def _mark_shadowed(select: Any, dialect: str) -> None:
 
 
 def _align(union: Any) -> None:
-    """Give both sides of a union the same columns in the same order. sqlglot pairs them by their places.
-
-    Raises:
-        UnsureError: the sides do not fit.
-    """
+    """Give both sides of a union the same order of columns, or raise `UnsureError`. sqlglot pairs them by place."""
     sides = selects_of(union.this), selects_of(union.expression)
     if not all(isinstance(query, exp.Select) for side in sides for query in side):
         raise UnsureError

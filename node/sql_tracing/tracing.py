@@ -71,11 +71,7 @@ def _hides_name(part: Any) -> bool:
 
 
 def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _Columns:
-    """The columns of a query as sqlglot names them, with their sources.
-
-    Raises:
-        UnsureError: its columns are not known.
-    """
+    """The columns of a query as sqlglot names them, with their sources; `UnsureError` if they are not known."""
     known = tables.names()
     before_names(tree, dialect, known)
     aliases = Counter(part.alias for part in tree.find_all(exp.Alias) if part.alias != part.this.output_name)

@@ -66,14 +66,7 @@ class _Allowance:
 
 
 class LineBound(logging.Filter):
-    """Drops log lines if there are too many of one kind.
-
-    Args:
-        monotonic: returns seconds that never go backwards.
-
-    Attributes:
-        dropped: how many lines it has dropped since the process began.
-    """
+    """Drops log lines if there are too many of one kind. `dropped` counts them since the process began."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         super().__init__()

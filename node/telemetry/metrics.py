@@ -25,12 +25,9 @@ _COMMIT_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2
 
 
 class Tally:
-    """A counter with a few labels.
+    """A counter with a few labels. `add` takes a value for each, in their order.
 
     It keeps the counter of each combination of values, because looking one up costs as much as counting.
-
-    Args:
-        labels: the names of the labels; `add` takes a value for each, in this order.
     """
 
     def __init__(self, registry: CollectorRegistry, name: str, text: str, labels: tuple[str, ...]) -> None:

@@ -101,7 +101,6 @@ class Facts:
             await ended.wait()
 
     def count_notification(self, result: str) -> None:
-        """Count a message to the webhook by its result."""
         self._metrics.notifications.add(result)
 
     async def text(self) -> bytes:

@@ -71,7 +71,6 @@ class Readiness:
         self._tell(f"READY=1\nSTATUS={status}")
 
     def stopping(self) -> None:
-        """Tell the manager that the node is ending, as it was asked to."""
         self._tell("STOPPING=1")
 
     async def watch(self) -> None:

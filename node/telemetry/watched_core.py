@@ -39,11 +39,7 @@ MALFORMED: Final = "malformed"
 
 
 class WatchedCore(CoalitionCore):
-    """A `CoalitionCore` that logs and counts what it does.
-
-    Args:
-        metrics: the metrics that it counts into. The other arguments are those of `CoalitionCore`.
-    """
+    """A `CoalitionCore` that logs what it does, and counts it in `metrics`."""
 
     def __init__(
         self,

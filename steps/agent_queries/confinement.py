@@ -56,12 +56,12 @@ _RIGHTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
 
 
 def is_alone() -> bool:
-    """Whether this process has one thread. Only Linux says so, and only its walls need that."""
+    """Whether this process has one thread. Always true outside Linux: only Landlock and seccomp need it."""
     return sys.platform != "linux" or len(list(Path("/proc/self/task").iterdir())) == 1
 
 
 def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> list[str]:
-    """Confine this process to two folders, and return the names of the walls that stand.
+    """Confine this process to two folders, and return the protections in force: `limits`, `landlock`, `seccomp`.
 
     Raises:
         ConfigError: another thread runs. The walls would hold only for this thread and those that it starts.

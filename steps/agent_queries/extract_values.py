@@ -228,10 +228,9 @@ class Result:
         return permitted, sorted(computed or carried), is_tested
 
     def _require_read(self, change: Change, texts: set[bytes], *, of_agents: bool) -> None:
-        """Check that the values of a column are values of its sources, and take those out of `texts`.
+        """Raise unless each of `texts` is a value of one of the column's sources. It empties `texts`.
 
-        Args:
-            of_agents: whether tables count whose values an agent has chosen.
+        Tables whose values an agent has chosen count only with `of_agents`.
         """
         tables = [table for table in self.tables if of_agents or not table.by_agent]
         for source in self._sources_of(change.column):

@@ -120,6 +120,7 @@ def fill(
 def read_partition(
     extract: Extract, course: Course, table: Opened, partition: str, sources: Sequence[Source]
 ) -> object:
+    """A partition from the first source whose content the node admits by its digest; else `UnreadError`."""
     asked: list[ReadForm] = []
     problems: list[str] = []
 

@@ -218,7 +218,6 @@ class Runner:
         return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False, parts=[])
 
     def _clear_work_folder(self) -> None:
-        """Delete what the sandbox has written."""
         for path in (self._folder / "work").iterdir():
             shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink()
 

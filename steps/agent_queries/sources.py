@@ -99,8 +99,6 @@ class WantedPartition:
 
 
 class Source(Protocol):
-    """A place with data."""
-
     def read(self, wanted: WantedPartition) -> object | None:
         """The table that the node admits; None if this place has none."""
         ...

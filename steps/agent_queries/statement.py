@@ -43,10 +43,10 @@ def _parts(
 
 
 def table_names(tree: Any) -> list[list[str]]:
-    """The names of the tables of a query, each in its parts.
+    """The tables of a query, each name in its parts, without the names that WITH defines.
 
     Raises:
-        StatementError: a part of it is not a query.
+        StatementError: a part is not a query, is a SHOW without one, or is a function outside `TABLE_FUNCTIONS`.
     """
     tables: dict[tuple[str, ...], None] = {}
     for part, local in _parts(tree):
