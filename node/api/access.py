@@ -58,10 +58,6 @@ class Caller:
         return self.role if self.worker is None else f"worker/{self.worker.name}"
 
 
-def _uncounted(role: str, status: int) -> None:
-    del role, status
-
-
 class ApiAccess:
     """Pass a request with its role to the application, or answer it with a problem.
 
@@ -75,7 +71,7 @@ class ApiAccess:
         self,
         app: App,
         tokens: Mapping[str, bytes],
-        count: Callable[[str, int], None] = _uncounted,
+        count: Callable[[str, int], None] = lambda _role, _status: None,
         *,
         body_s: float = BODY_TIMEOUT_S,
     ) -> None:
@@ -140,10 +136,8 @@ class ApiAccess:
         try:
             body = await read_body(receive, BODY_BYTES_MAX, self._body_s, DRAINED_BYTES_MAX)
             if body is None:
-                message = (
-                    f"a request has at most {BODY_BYTES_MAX} bytes and arrives within {self._body_s:g} s"
-                )
-                await answer(send, 413, Problem("body_too_large", message))
+                limits = f"a request has at most {BODY_BYTES_MAX} bytes and arrives within {self._body_s:g} s"
+                await answer(send, 413, Problem("body_too_large", limits))
                 return
             scope.setdefault("state", {}).update(role=caller.role, worker=caller.worker)
             await self._app(scope, Replay(body, receive), send)

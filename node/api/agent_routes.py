@@ -10,13 +10,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.api.agent_tools import call_tool
-from comity.node.api.context import At, RecordId, id_of, json_answer, routes_for
+from comity.node.api.context import At, RecordId, Unsigned, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.agent_forms import AgentForm
 from comity.node.client.problems import Refused
 from comity.node.client.selections import LIMIT_MAX
 from comity.node.views import agents as agent_views
-from comity.protocol.limits import INT_MAX
 
 routes = routes_for("agent")
 reader_routes = routes_for("reader")
@@ -61,7 +60,7 @@ async def agent(
     at: At,
     name: str,
     before: str = "",
-    since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0,
+    since: Unsigned = 0,
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
 ) -> Response:
     """An agent, and what it has asked for."""

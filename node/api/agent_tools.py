@@ -161,10 +161,8 @@ class _Call(PermittedCall):
         for name in await self._in_core(catalogue.asset_names, agent):
             if name > after and wanted.containing.lower() in named_here(agent.core, name).lower():
                 listed, readable = await self._in_core(self._catalogue_entry, name)
-                size += (
-                    len(msgspec.json.encode(listed))
-                    + sum(len(table.columns) for table in listed) * TYPE_BYTES
-                )
+                size += len(msgspec.json.encode(listed))
+                size += sum(len(table.columns) for table in listed) * TYPE_BYTES
                 if cut := bool(shown and listed) and size > forms.BYTES_USUAL:
                     break
                 shown, described = shown + listed, described + readable
@@ -228,10 +226,8 @@ class _Call(PermittedCall):
                 parts.append((answer, [extract_of(agent.first.member, table.asset) for table in tables]))
             if wanted.asset:
                 asset = catalogue.asset_to_make(agent, wanted.asset)
-                step = catalogue.result_step(
-                    catalogue.step_of(self.request, tables, parsed.context), asset, None
-                )
-                parts.append((self._explained(step), [asset]))
+                step = catalogue.step_of(self.request, tables, parsed.context)
+                parts.append((self._explained(catalogue.result_step(step, asset, None)), [asset]))
             outcomes = {"execute", *(tool_answers.outcome_of(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
@@ -273,22 +269,17 @@ class _Call(PermittedCall):
 
     def _with_decision(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
         """An answer with the outcome and the reasons of a decision."""
-        core = self.at.core
-        asked = core.coalitions.holder(bytes.fromhex(step_answer.intent), core).holdings.get(
-            bytes.fromhex(step_answer.intent), Intent
-        )
+        core, intent = self.at.core, bytes.fromhex(step_answer.intent)
+        asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
         outcome = tool_answers.outcome_of(step_answer)
+        hint = "call `wait` with this request" if outcome == "defer" else ""
         return replace(
             answer,
             outcome=outcome,
             because=tool_answers.because(step_answer),
             needs=tool_answers.needs(self.agent, step_answer, assets),
-            hint=_DECLINED
-            if step_answer.declined
-            else "call `wait` with this request"
-            if outcome == "defer"
-            else "",
+            hint=_DECLINED if step_answer.declined else hint,
         )
 
     # Working
@@ -360,11 +351,9 @@ class _Call(PermittedCall):
 
     async def _work(self, wanted: forms.Query | forms.Make, ends: float | None) -> ToolAnswer:
         """Go on with a query or a make as far as it is permitted. It waits for a deferral until `ends`."""
-        asset = (
-            await self._in_core(catalogue.asset_to_make, self.agent, wanted.asset)
-            if isinstance(wanted, forms.Make)
-            else ""
-        )
+        asset = ""
+        if isinstance(wanted, forms.Make):
+            asset = await self._in_core(catalogue.asset_to_make, self.agent, wanted.asset)
         if asset and not self.at.surroundings.config.agents_results:
             raise Refused(
                 "agents_off", "this node keeps no results", 409, "its operator sets `results` under [agents]"
@@ -394,9 +383,8 @@ class _Call(PermittedCall):
         if ends is not None:
             await require_standing(extract, may_have_waited=True)
         described = await self._in_core(lambda: [table.opened() for table in opened])
-        job = Run(
-            wanted.sql, extract, described, names, outdated=sorted({*self.outdated} - {extract.answer.intent})
-        )
+        outdated = sorted({*self.outdated} - {extract.answer.intent})
+        job = Run(wanted.sql, extract, described, names, outdated=outdated)
         hint = "policy leaves out columns: `explain` says why" if extract.answer.outcome == "restrict" else ""
         if isinstance(wanted, forms.Query):
             rows = min(wanted.rows, await self._in_core(self.agent.rows_max))
@@ -429,10 +417,8 @@ class _Call(PermittedCall):
         done = await self._run_job(msgspec.structs.replace(job, make=Permitted(step, decision)))
         request.version = done.version
         if extract.answer.outcome == "restrict":
-            causes, outputs = (
-                [*extract.answer.causes, *decision.causes],
-                [*extract.answer.outputs, *decision.outputs],
-            )
+            causes = [*extract.answer.causes, *decision.causes]
+            outputs = [*extract.answer.outputs, *decision.outputs]
             decision = replace(decision, outcome="restrict", causes=causes, outputs=outputs)
         return await self._in_core(self._result, done, tables, asset, decision)
 

@@ -6,9 +6,9 @@ hand in signed records. No role can change a decision. Every error is a `Problem
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable
 from http import HTTPStatus
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -39,8 +39,6 @@ from comity.node.api.operations import Operation
 from comity.node.api.worker_port import WorkersAccess
 from comity.node.client.problems import Problem, Refused
 from comity.protocol.errors import ComityError, DecodeError, TransportError, VerificationError
-
-Handler: TypeAlias = Callable[[Request, Exception], Awaitable[Response]]
 
 _OPERATIONS: Final = (
     *bridge_routes.routes.listed,
@@ -75,27 +73,25 @@ def api_document() -> dict[str, Any]:
 def create_app(context: RequestContext) -> ApiAccess:
     """The application of the local API, behind its access control."""
 
-    async def described(request: Request) -> Response:
-        del request
+    async def described() -> Response:
         return json_answer(api_document())
 
     app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
     app.state.desk = context
-    around = context.surroundings
-    return ApiAccess(app, around.tokens, around.facts.count_request)
+    return ApiAccess(app, context.surroundings.tokens, context.surroundings.facts.count_request)
 
 
 def create_worker_app(context: RequestContext) -> WorkersAccess:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
     app = application(operation for operation in _OPERATIONS if operation.tag in ("bridge", "agent"))
     app.state.desk = context
-    around = context.surroundings
-    return WorkersAccess(app, around.home, context.core.clock, around.facts)
+    return WorkersAccess(app, context.surroundings.home, context.core.clock, context.surroundings.facts)
 
 
 def application(operations: Iterable[Operation]) -> Starlette:
     """Operations, with an answer for each kind of error."""
-    return Starlette(routes=[operation.route for operation in operations], exception_handlers=HANDLERS)
+    handlers = {HTTPException: _on_error, ComityError: _on_error, Exception: _on_fault}
+    return Starlette(routes=[operation.route for operation in operations], exception_handlers=handlers)
 
 
 # Errors
@@ -105,21 +101,11 @@ def _problem(status: int, problem: Problem) -> Response:
     return Response(msgspec.json.encode(problem), status_code=status, media_type="application/json")
 
 
-async def _on_refused(_: Request, exc: Exception) -> Response:
-    if not isinstance(exc, Refused):
-        raise exc
-    return _problem(exc.status, Problem(exc.code, exc.message, exc.hint))
-
-
-async def _on_http(_: Request, exc: Exception) -> Response:
-    if not isinstance(exc, HTTPException):
-        raise exc
-    code = HTTPStatus(exc.status_code).name.lower()
-    return _problem(exc.status_code, Problem(code, str(exc.detail)))
-
-
 async def _on_error(request: Request, exc: Exception) -> Response:
-    """Answer an error of Comity: the request is invalid, the connection to other members failed, or the node failed."""
+    if isinstance(exc, Refused):
+        return _problem(exc.status, Problem(exc.code, exc.message, exc.hint))
+    if isinstance(exc, HTTPException):
+        return _problem(exc.status_code, Problem(HTTPStatus(exc.status_code).name.lower(), str(exc.detail)))
     if isinstance(exc, DecodeError | VerificationError):
         return _problem(422, Problem("form_invalid", str(exc)))
     if isinstance(exc, TransportError):
@@ -131,11 +117,3 @@ async def _on_fault(request: Request, exc: Exception) -> Response:
     """Answer after a defect here. The error also goes to the server's log."""
     log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
     return _problem(500, Problem("node_fault", "the node failed at this request", "its log says why"))
-
-
-HANDLERS: Final[Mapping[type[Exception], Handler]] = {
-    Refused: _on_refused,
-    HTTPException: _on_http,
-    ComityError: _on_error,
-    Exception: _on_fault,
-}

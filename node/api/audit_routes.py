@@ -14,7 +14,7 @@ import trio
 from starlette.responses import Response
 
 from comity.attestation.authority.verification import verify
-from comity.node.api.context import In, id_of, json_answer, routes_for
+from comity.node.api.context import In, Unsigned, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.audit_forms import FETCH_S, FetchForm
 from comity.node.core.core import CoalitionCore
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from comity.node.client.audit_forms import MissingIntent, VotesChecked
 
 routes = routes_for("reader")
-Time = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 Place = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 TOGETHER = 128
 """Records whose dependencies are followed together. Other work waits meanwhile."""
@@ -50,7 +49,9 @@ ASSETS_NAMED: Final = 5
 
 
 @routes.get("/members/{member}/votes", answer_named("VotesChecked"))
-async def votes(at: In, member: str, since: Time = 0, before: Time = INT_MAX, place: Place = "") -> Response:
+async def votes(
+    at: In, member: str, since: Unsigned = 0, before: Unsigned = INT_MAX, place: Place = ""
+) -> Response:
     """The intents on which another member has voted, and that this node lacks."""
     until, _, last = place.partition("-")
     wanted = Lost(int(until) if until else before, since, bytes.fromhex(last) or None)
@@ -88,18 +89,16 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
     core = service.core
     frame = await _ask_member(service, member, AskVotesFrame(wanted))
     if not isinstance(frame, VotesFrame):
-        problem = (
-            "its node does not answer"
-            if frame is None
-            else "its node runs a version of Comity that names no votes"
-        )
+        problem = "its node runs a version of Comity that names no votes"
+        if frame is None:
+            problem = "its node does not answer"
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
     lacking = set(frame.intents) - await service.call(core.store.holds, frame.intents)
     missing: list[MissingIntent] = []
     while lacking:
         shown = await _ask_member(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
         records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
-        missing += await service.call(_missing_intents, core, records, lacking)
+        missing += await service.call(_take_intents, core, records, lacking)
         if len(lacking) == count:
             break
     more = frame.more
@@ -119,12 +118,10 @@ async def _ask_member(service: Service, member: str, request: Request) -> Answer
         return None
 
 
-def _missing_intents(
-    core: CoalitionCore, records: Sequence[bytes], lacking: set[bytes]
-) -> list[MissingIntent]:
+def _take_intents(core: CoalitionCore, shown: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
     """Describe the genuine intents among some records, and take them from those that are lacking."""
     missing: list[MissingIntent] = []
-    for data in records:
+    for data in shown:
         try:
             record = verify(decode_record(data), core.holdings.directory)
         except (DecodeError, VerificationError):

@@ -11,7 +11,16 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api import step_requests as api_steps
-from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
+from comity.node.api.context import (
+    At,
+    RecordId,
+    RequestContext,
+    Tier,
+    id_of,
+    in_turns,
+    json_answer,
+    routes_for,
+)
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
@@ -120,9 +129,8 @@ async def step(
 ) -> Response:
     """The state of an intent."""
     await at.admit(id_of(intent))
-    return json_answer(
-        await api_steps.wait(at.service, id_of(intent), min(wait_s, at.surroundings.config.wait_max_s))
-    )
+    wait_s = min(wait_s, at.surroundings.config.wait_max_s)
+    return json_answer(await api_steps.wait(at.service, id_of(intent), wait_s))
 
 
 @routes.get("/steps/{intent}/columns", answer_named("ComparedColumns"))
@@ -169,11 +177,8 @@ async def actuate(at: At, form: ActuationForm) -> Response:
     def recorded() -> ActuationAnswer:
         for output in (form, *form.also):
             if output.subjects:
-                require_kept(
-                    home,
-                    output.subjects,
-                    withdrawal_periods.index_salts(at.core, home, output.start, output.partition),
-                )
+                salts = withdrawal_periods.index_salts(at.core, home, output.start, output.partition)
+                require_kept(home, output.subjects, salts)
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
@@ -252,18 +257,15 @@ async def deletion(at: At, form: DeletionForm) -> Response:
 
 
 @routes.post("/explanations", answer_named("ExplainAnswer"))
-async def explain(
-    at: At, form: StepForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
-) -> Response:
+async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided, without asking."""
     await at.admit(form)
     await api_steps.prepare(at.service, perhaps_read(form))
     reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:
-        return explain_step(
-            at.core, form, api_steps.defaults_of(at.core, at.surroundings.config), reachable, tier
-        )
+        defaults = api_steps.defaults_of(at.core, at.surroundings.config)
+        return explain_step(at.core, form, defaults, reachable, tier)
 
     return await at.answer(explained)
 

@@ -39,6 +39,7 @@ from comity.node.intents.runs.launches import RefusedRepeats
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.views import lineage as ancestry
+from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 T = TypeVar("T")
@@ -47,6 +48,8 @@ RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
 """The pattern is only for the OpenAPI document. `id_of` checks ids, because its message says more."""
+Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
+Tier: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=3)]
 Visitor: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
 PageRole: TypeAlias = Literal["operator", "reader"]
 
@@ -188,10 +191,6 @@ class RequestContext:
         store = self.core.store
         await self.service.bring(lambda: () if store.holds([record_id]) else (record_id,), FETCH_S)
         return record_id
-
-    async def brought(self, name: str, partition: str | None) -> bytes:
-        """The record that a name stands for. Its dependencies are fetched from members that are online."""
-        return await brought(self.service, name, partition)
 
 
 async def in_turns(service: Service, reading: Iterator[T | None]) -> T:

@@ -5,12 +5,9 @@ A trial stores and sends nothing.
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import msgspec
 from starlette.responses import Response
 
-from comity.node.api.context import At, In, id_of, json_answer, routes_for
+from comity.node.api.context import At, In, Tier, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
@@ -30,9 +27,7 @@ proposals = routes_for("operator")
 
 
 @trials.post("/policy-trials/explanations", answer_named("ExplainAnswer"))
-async def explain(
-    at: In, form: StepTrialForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
-) -> Response:
+async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided under a draft of policies."""
     await prepare(at.service, perhaps_read(form.step))
     reachable = at.service.reachable()

@@ -77,9 +77,9 @@ async def sealed_versions(at: At, form: SealedVersions) -> Response:
     def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.holder(version, at.core)
         record = core.holdings.get(version, Actuation)
-        return (
-            None if record is None else record.member == core.identity.member and must_be_sealed(core, record)
-        )
+        if record is None:
+            return None
+        return record.member == core.identity.member and must_be_sealed(core, record)
 
     sealed = {id_: await at.service.call(is_sealed, id_in_form(id_, "versions")) for id_ in form.versions}
     unknown = [id_ for id_ in sealed if sealed[id_] is None]

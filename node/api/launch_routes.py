@@ -11,12 +11,11 @@ from comity.node.api.context import At, RequestContext, json_answer, routes_for
 from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.step_requests import defaults_of, prepare, wait
 from comity.node.api.worker_scope import is_within
-from comity.node.client.forms import ExplainAnswer, StepAnswer
+from comity.node.client.forms import StepAnswer
 from comity.node.client.launch_forms import (
     RUNS_ASKED_MAX,
     EndedRunForm,
     LaunchAnswer,
-    LaunchedStep,
     LaunchForm,
     RunStanding,
     StandingsForm,
@@ -26,9 +25,7 @@ from comity.node.core.service import Service
 from comity.node.facts import held_run_lookup
 from comity.node.facts.evidence import has_device
 from comity.node.facts.step_answers import UNSETTLED
-from comity.node.home.config import Config
 from comity.node.intents.runs import held_run_updates, launches
-from comity.node.intents.runs.launches import RefusedRepeats
 
 routes = routes_for("bridge")
 
@@ -37,7 +34,35 @@ routes = routes_for("bridge")
 async def launch(at: At, form: LaunchForm) -> Response:
     """Ask for the steps of a run before it is launched."""
     await at.admit(form)
-    return json_answer(await ask_for_run(at.service, at.surroundings.config, form, at.repeats))
+    launches.require_bounds(form)
+    service, core, config, repeats = at.service, at.core, at.surroundings.config, at.repeats
+    try:
+        await prepare(service, *(launches.step_form(form, unit) for unit in (*form.steps, *form.later)))
+    except Refused as exc:
+        if exc.code != "governance_missing":
+            raise
+    defaults = await service.call(defaults_of, core, config)
+    answers = [
+        await service.call(launches.submit_unit, core, form, unit, defaults, repeats) for unit in form.steps
+    ]
+    settled = await _wait_for_all(service, answers, min(form.wait_s, config.wait_max_s))
+    decided = await service.call(
+        lambda: [
+            held_run_updates.at_launch(
+                core, answer, has_device=any(has_device(c, form.context) for c in core.coalitions)
+            )
+            for answer in settled
+        ]
+    )
+    pairs = list(zip(form.steps, decided, strict=True))
+    await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
+    held_already = await service.call(held_run_updates.remember, core, form, pairs)
+    reachable = service.reachable()
+    later = [
+        await service.call(launches.explain_unit, core, form, unit, defaults, reachable)
+        for unit in form.later
+    ]
+    return json_answer(LaunchAnswer(decided, later, held_already))
 
 
 @routes.post("/launches/standings", list_named("RunStanding"))
@@ -75,41 +100,6 @@ def _longest_unheard(at: RequestContext) -> list[str]:
     oldest_first = reversed(held_run_lookup.held_runs(at.core))
     runs = (held.run for held in oldest_first if at.worker is None or is_within(at.core, at.worker, held))
     return list(islice(runs, RUNS_ASKED_MAX))
-
-
-async def ask_for_run(
-    service: Service, config: Config, form: LaunchForm, repeats: RefusedRepeats
-) -> LaunchAnswer:
-    """File the intents of all steps of a run, and wait for their decisions as long as the form says."""
-    launches.require_bounds(form)
-    core = service.core
-    try:
-        await prepare(service, *(launches.step_form(form, unit) for unit in (*form.steps, *form.later)))
-    except Refused as exc:
-        if exc.code != "governance_missing":
-            raise
-    defaults = await service.call(lambda: defaults_of(core, config))
-    answers = [
-        await service.call(launches.submit_unit, core, form, unit, defaults, repeats) for unit in form.steps
-    ]
-    settled = await _wait_for_all(service, answers, min(form.wait_s, config.wait_max_s))
-    decided = await service.call(
-        lambda: [
-            held_run_updates.at_launch(
-                core, answer, has_device=any(has_device(c, form.context) for c in core.coalitions)
-            )
-            for answer in settled
-        ]
-    )
-    pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
-    await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
-    held_already = await service.call(held_run_updates.remember, core, form, pairs)
-    reachable = service.reachable()
-    later: list[ExplainAnswer] = [
-        await service.call(launches.explain_unit, core, form, unit, defaults, reachable)
-        for unit in form.later
-    ]
-    return LaunchAnswer(decided, later, held_already)
 
 
 async def _wait_for_all(service: Service, answers: list[StepAnswer], wait_s: float) -> list[StepAnswer]:

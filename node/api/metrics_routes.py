@@ -12,7 +12,7 @@ from typing import Final
 import trio
 from prometheus_client import CONTENT_TYPE_LATEST
 
-from comity.node.api.access import Message, Receive, Scope, Send, answer
+from comity.node.api.access import Receive, Scope, Send, answer
 from comity.node.api.socket_server import open_port, serve
 from comity.node.client.problems import Problem
 from comity.node.telemetry.metrics_facts import Facts
@@ -49,8 +49,7 @@ class MetricsPort:
                 (b"content-length", str(len(body)).encode()),
             ]
             await send({"type": "http.response.start", "status": 200, "headers": headers})
-            message: Message = {"type": "http.response.body", "body": body}
-            await send(message if scope["method"] == "GET" else {**message, "body": b""})
+            await send({"type": "http.response.body", "body": body if scope["method"] == "GET" else b""})
 
 
 def is_loopback_host(host: str) -> bool:
@@ -71,6 +70,5 @@ async def serve_metrics(facts: Facts, where: str, *, task_status: trio.TaskStatu
         ConfigError: the port is taken.
     """
     with open_port(where, "metrics_listen") as listener:
-        bound: tuple[str, int] = listener.getsockname()[:2]
-        task_status.started(bound)
+        task_status.started(listener.getsockname()[:2])
         await serve(MetricsPort(facts), listener, connections_max=CONNECTIONS_MAX)

@@ -74,16 +74,12 @@ _SCHEMAS: Final = "#/components/schemas/"
 def answer_named(*names: str) -> dict[int, dict[str, Any]]:
     """The response of an operation: one or more types of the modules in `_TYPES`, by name."""
     schemas: list[dict[str, Any]] = [{"$ref": f"{_SCHEMAS}{name}"} for name in names]
-    return _json_response(schemas[0] if len(schemas) == 1 else {"anyOf": schemas})
+    return {200: content_of("application/json", schemas[0] if len(schemas) == 1 else {"anyOf": schemas})}
 
 
 def list_named(name: str) -> dict[int, dict[str, Any]]:
     """The response of an operation that answers with a list."""
-    return _json_response({"type": "array", "items": {"$ref": f"{_SCHEMAS}{name}"}})
-
-
-def _json_response(schema: Mapping[str, Any]) -> dict[int, dict[str, Any]]:
-    return {200: content_of("application/json", schema)}
+    return {200: content_of("application/json", {"type": "array", "items": {"$ref": f"{_SCHEMAS}{name}"}})}
 
 
 def content_of(media_type: str, schema: Mapping[str, Any]) -> dict[str, Any]:

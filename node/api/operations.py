@@ -57,11 +57,9 @@ class Parameters:
         hints = get_type_hints(function, include_extras=True)
         for name, parameter in inspect.signature(function).parameters.items():
             hint: Any = hints[name]
-            marker = next(
-                (note for note in getattr(hint, "__metadata__", ()) if isinstance(note, FromRequest)), None
-            )
-            if marker is not None:
-                self.made[name] = Parameters(marker.by, in_path)
+            markers = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, FromRequest)]
+            if markers:
+                self.made[name] = Parameters(markers[0].by, in_path)
             elif hint is Request:
                 self._whole.append(name)
             elif name in in_path:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from dataclasses import dataclass
-from typing import Annotated
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.result_rows import look
-from comity.node.api.context import At, In, RequestContext, id_of, json_answer, routes_for
+from comity.node.api.context import At, In, RequestContext, Unsigned, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
@@ -24,7 +21,6 @@ from comity.node.intents.submissions import submit_record
 from comity.node.intents.work import verifications
 from comity.node.views.withheld_values import withheld_page
 from comity.protocol.errors import DecodeError
-from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.envelope import decode_record
 
 routes = routes_for("operator")
@@ -42,7 +38,7 @@ async def submit(at: At, form: RecordForm) -> Response:
     """Submit a signed record, such as an approval, a credential or a revocation."""
     try:
         data = base64.b64decode(form.record, validate=True)
-    except (binascii.Error, ValueError) as exc:
+    except ValueError as exc:
         raise Refused("form_invalid", "record: not base64", 422) from exc
     at = await _for_record(at, data)
     return await at.answer(submit_record, at.core, data)
@@ -66,9 +62,7 @@ async def looks(at: In, form: LookForm) -> Response:
 
 
 @routes.get("/withheld", answer_named("WithheldPage"))
-async def withheld(
-    at: In, asset: str = "", skip: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
-) -> Response:
+async def withheld(at: In, asset: str = "", skip: Unsigned = 0) -> Response:
     """The rows that obligations left out of this organization's tables, and their values."""
     days = at.surroundings.config.withheld_days
     return await at.answer(withheld_page, at.core, days, asset, skip)

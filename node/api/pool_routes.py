@@ -9,7 +9,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.attestation.machines.pooling import offers_of, tables_in_force
-from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
+from comity.node.api.context import (
+    At,
+    RecordId,
+    RequestContext,
+    brought,
+    id_of,
+    in_turns,
+    json_answer,
+    routes_for,
+)
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.step_requests import defaults_of
 from comity.node.client.coalition_choice import COALITION, UNDECIDED
@@ -48,19 +57,16 @@ async def _with_table(
     def having(cores: list[CoalitionCore]) -> CoalitionCore:
         holders = [core for core in cores if table in tables_in_force(core.holdings)]
         if or_offer:
-            holders = [
-                core for core in cores if core.identity.member in offers_of(core.holdings, table)
-            ] or holders
+            offering = [core for core in cores if core.identity.member in offers_of(core.holdings, table)]
+            holders = offering or holders
         if len(holders) > 1:
             names = " and ".join(core.name for core in holders)
             raise Refused(UNDECIDED, f"{names} each have a table {table}", 409, "choose one with --coalition")
         if not holders:
             known = sorted(name for core in cores for name in tables_in_force(core.holdings))
-            hint = (
-                f"there are: {first_of(known)}"
-                if known
-                else "the members add it to their policy as [[tables]]"
-            )
+            hint = "the members add it to their policy as [[tables]]"
+            if known:
+                hint = f"there are: {first_of(known)}"
             raise Refused("not_found", f"no policy in force describes a table {table!r:.80}", 404, hint)
         return holders[0]
 
@@ -102,7 +108,7 @@ async def pooled(at: At, form: PooledForm) -> Response:
     core, version = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
     if not form.with_bundle:
         return json_answer(PooledAnswer())
-    await at.of(core).brought(version.id.hex(), None)
+    await brought(at.of(core).service, version.id.hex())
     return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, version)))
 
 
@@ -138,9 +144,8 @@ async def questions(
     """The newest questions of all members, with this organization's answers. `beginning` is that of their ids."""
     site, entries = at.surroundings.site, list[QuestionEntry]()
     for core in await _named_or_all_cores(at, request):
-        entries += await in_turns(
-            at.service, showing.question_entries(core, site.home, site.failures, limit, beginning)
-        )
+        reading = showing.question_entries(core, site.home, site.failures, limit, beginning)
+        entries += await in_turns(at.service, reading)
     return json_answer(sorted(entries, key=lambda entry: -entry.at)[:limit])
 
 

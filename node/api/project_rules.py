@@ -131,26 +131,19 @@ def _edit(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
     for core in (core for core in cores if texts.changed_at <= core.holdings.epoch.body.started):
-        earlier = (
-            policy
-            for epoch in core.holdings.epochs.values()
-            for policy in _policies(core, epoch.body).values()
-        )
+        epochs = core.holdings.epochs.values()
+        earlier = (policy for epoch in epochs for policy in _policies(core, epoch.body).values())
         if any(source.policy.is_same_as(policy) for policy in earlier):
             problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
             return _Edit(problem, f"Update the project, or go back to its rules with `{_command(core)}`")
-    core = next(
-        (core for core in cores if source.name in _policies(core, core.holdings.epoch.body)), cores[0]
-    )
+    with_name = (core for core in cores if source.name in _policies(core, core.holdings.epoch.body))
+    core = next(with_name, cores[0])
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     before = _policies(core, core.holdings.epoch.body).get(source.name, empty)
-    return _Edit(
-        f"the rules in {texts.path} are not in force",
-        f"Run `{_command(core)}`"
-        + ("" if core.is_alone else " unless they are proposed already, and have the partners sign"),
-        core.is_alone,
-        Comparison(before, source.policy),
-    )
+    problem, cure = f"the rules in {texts.path} are not in force", f"Run `{_command(core)}`"
+    if not core.is_alone:
+        cure += " unless they are proposed already, and have the partners sign"
+    return _Edit(problem, cure, core.is_alone, Comparison(before, source.policy))
 
 
 @lru_cache(maxsize=16)

@@ -19,6 +19,8 @@ from comity.node.api.context import (
     PageRole,
     RecordId,
     RequestContext,
+    Unsigned,
+    brought,
     id_of,
     in_turns,
     json_answer,
@@ -55,7 +57,6 @@ if TYPE_CHECKING:
 routes = routes_for("reader")
 metrics_routes = routes_for("reader", prefix="")
 
-Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
 _HEADERS: Final = {
     NEXT: {
@@ -72,9 +73,7 @@ _HEADERS: Final = {
 
 def _page_named(name: str) -> dict[int, dict[str, Any]]:
     """The response of a route that answers with one page of a list."""
-    responses = list_named(name)
-    responses[200]["headers"] = _HEADERS
-    return responses
+    return {200: list_named(name)[200] | {"headers": _HEADERS}}
 
 
 def _doc(text: str) -> msgspec.Meta:
@@ -172,7 +171,17 @@ async def decision(at: In, decision: RecordId) -> Response:
 @routes.get("/workings/{named}", answer_named("DecisionWorkings"))
 async def workings_of(at: In, named: RecordId) -> Response:
     """The evaluation trace of one vote, or of all votes on a decision or an intent."""
-    return json_answer(await _workings(at, id_of(named)))
+    core, service, record_id = at.core, at.service, id_of(named)
+    await service.bring(partial(workings.missing_for, core, record_id), FETCH_S)
+    round_ = await service.call(workings.round_of, core, record_id)
+    answer: DecisionWorkings = {
+        "intent": round_.intent.hex(),
+        "decision": round_.decision.hex() if round_.decision is not None else "",
+        "votes_missing": [vote.hex() for vote in round_.lost],
+        # One call for each: a request for a vote then waits for one judgement, not for all.
+        "workings": [await service.call(workings.working_of, core, group) for group in round_.groups],
+    }
+    return json_answer(answer)
 
 
 @routes.get("/waiting", _page_named("WaitingIntent"))
@@ -225,14 +234,14 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
         return await at.answer(ancestry.partitions, at.core, slots)
-    target = await at.brought(name, partition)
+    target = await brought(at.service, name, partition)
     return await at.answer(api_listings.lineage, at.core, target, chosen)
 
 
 @routes.get("/bundles/{name:path}", {200: {"content": {BUNDLE_TYPE: {}}}})
 async def bundle(at: In, name: str, partition: str | None = None) -> Response:
     """A bundle that anybody can verify."""
-    target = await at.brought(name, partition)
+    target = await brought(at.service, name, partition)
     data = await at.service.call(ancestry.bundle, at.core, target)
     return Response(data, media_type=BUNDLE_TYPE)
 
@@ -240,7 +249,7 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
 @routes.get("/verifications/{name:path}", answer_named("VersionReports"))
 async def said(at: In, name: str, partition: str | None = None) -> Response:
     """The reports for and against a version."""
-    target = await at.brought(name, partition)
+    target = await brought(at.service, name, partition)
     return await at.answer(said_of, at.core, target)
 
 
@@ -257,7 +266,7 @@ async def because(at: In, name: str, column: str = "") -> Response:
 
 
 @routes.get("/uses/{name:path}", answer_named("AssetUses"))
-async def uses(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+async def uses(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
     """The uses of an asset with their purposes, and the copies that partners got."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
@@ -270,7 +279,7 @@ async def result(at: In, name: str) -> Response:
 
 
 @routes.get("/made-from/{name:path}", answer_named("AssetsMade"))
-async def made_from(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+async def made_from(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
     """The assets that derive from an asset, directly or through several steps."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
@@ -309,19 +318,3 @@ def _whole_id(name: str) -> bytes | None:
     except ValueError:
         return None
     return record_id if len(record_id) == DIGEST_BYTES else None
-
-
-async def _workings(at: RequestContext, named: bytes) -> DecisionWorkings:
-    """The workings of votes. Missing records are fetched from members that are online.
-
-    Each working is a call of its own. A request for a vote then waits for one judgement, not for all.
-    """
-    core, service = at.core, at.service
-    await service.bring(partial(workings.missing_for, core, named), FETCH_S)
-    round_ = await service.call(workings.round_of, core, named)
-    return {
-        "intent": round_.intent.hex(),
-        "decision": round_.decision.hex() if round_.decision is not None else "",
-        "votes_missing": [vote.hex() for vote in round_.lost],
-        "workings": [await service.call(workings.working_of, core, group) for group in round_.groups],
-    }

@@ -12,6 +12,7 @@ import trio
 
 from comity.attestation.judgement.evidence import challengers_needed
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
+from comity.node.client.node_client import WAIT_S_MAX
 from comity.node.client.problems import Refused
 from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.core import CoalitionCore
@@ -44,7 +45,6 @@ HEADS_AT_ONCE: Final = 8
 """Requests to one writer at a time."""
 NAMES_LOOKED_AT_MAX: Final = 256
 """Assets of partners that are asked for when somebody looks around."""
-WAIT_S_MAX: Final = 600.0
 LOOK_EVERY_S: Final = 1.0
 NEEDED_S: Final = 3.0
 """The longest wait for challenges on which a decision may depend."""
@@ -57,7 +57,10 @@ CONNECTED_EVERY_S: Final = 0.05
 
 async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer:
     """File a step's intent, and wait for a decision as long as the form says."""
-    _require_bounds(form)
+    if not 0 <= form.wait_s <= WAIT_S_MAX:
+        raise Refused("form_invalid", f"wait_s: from 0 to {WAIT_S_MAX:g} seconds", 422)
+    if len(form.outputs) > ITEMS_MAX or len(form.inputs) > ITEMS_MAX:
+        raise Refused("form_invalid", f"at most {ITEMS_MAX} outputs and inputs", 422)
     await prepare(service, form)
     core = service.core
 
@@ -229,13 +232,6 @@ def _partner_inputs(core: CoalitionCore, forms: Iterable[StepForm]) -> list[Inpu
             if core.holdings.epoch.writer_of(asset) not in (None, core.identity.member):
                 slots[slot] = _slot(core, asset, entry.partition, realm)
     return [slots[slot] for slot in sorted(slots)]
-
-
-def _require_bounds(form: StepForm) -> None:
-    if not 0 <= form.wait_s <= WAIT_S_MAX:
-        raise Refused("form_invalid", f"wait_s: from 0 to {WAIT_S_MAX:g} seconds", 422)
-    if len(form.outputs) > ITEMS_MAX or len(form.inputs) > ITEMS_MAX:
-        raise Refused("form_invalid", f"at most {ITEMS_MAX} outputs and inputs", 422)
 
 
 def _is_final(answered: StepAnswer) -> bool:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-import msgspec
 import trio
 from starlette.responses import Response
 
-from comity.node.api.context import At, In, json_answer, routes_for
+from comity.node.api.context import At, In, Unsigned, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
@@ -17,7 +14,6 @@ from comity.node.home import data_keys, subject_indexes
 from comity.node.intents.work.withdrawal_periods import index_salts
 from comity.node.views.indexed_versions import indexed_page
 from comity.protocol.bodies.execution import Start
-from comity.protocol.limits import INT_MAX
 
 routes = routes_for("bridge")
 reader_routes = routes_for("reader")
@@ -47,9 +43,7 @@ async def part(at: At, form: IndexPartForm) -> Response:
 
 
 @reader_routes.get("/indexed-versions", answer_named("IndexedPage"))
-async def versions(
-    at: In, asset: str = "", after: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
-) -> Response:
+async def versions(at: In, asset: str = "", after: Unsigned = 0) -> Response:
     """The versions of this organization that have an index of subjects."""
     return await at.answer(indexed_page, at.core, asset, after)
 

@@ -79,7 +79,8 @@ def remembered_partner_assets(core: CoalitionCore, home: Home) -> list[PartnerAs
 def _require_intent(core: CoalitionCore, intent: bytes) -> None:
     cores = core.coalitions
     ids = [intent, *map(bytes.fromhex, state_of(cores.holder(intent, core), intent).together_with)]
-    held = [(holder := cores.holder(id_, core), holder.holdings.get(id_)) for id_ in ids]
+    holders = {id_: cores.holder(id_, core) for id_ in ids}
+    held = [(holder, holder.holdings.get(id_)) for id_, holder in holders.items()]
     for holder, asked in held:
         if asked is not None and isinstance(asked.body, Intent):
             cores.require_open(group.asset for group in asked.body.classes)

@@ -99,11 +99,10 @@ class WorkerPort:
         """
         self._load()
         with open_port(self._config.workers_listen, "workers.listen") as listener:
-            bound: tuple[str, int] = listener.getsockname()[:2]
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._renew)
-                task_status.started(bound)
+                task_status.started(listener.getsockname()[:2])
                 await serve(app, listener, connections_max=places(), tls=self._tls, answer_s=ANSWER_S)
 
     def _load(self) -> None:

@@ -8,7 +8,7 @@ import socket
 import threading
 import urllib.parse
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -61,8 +61,7 @@ class _Cancellable:
             self.cancel.watch(connection.sock)
 
         connection.connect = watched
-        typed: http.client.HTTPConnection = connection
-        return typed
+        return cast("http.client.HTTPConnection", connection)
 
     def failure(self, exc: OSError, timeout_s: float) -> NodeError:
         return self.address.failure(exc, timeout_s)
@@ -83,9 +82,8 @@ class AgentClient(NodeClient):
         patient = AgentClient(self)
         patient.timeout_s = CALL_S
         patient._address = _Cancellable(self._address, cancel or Cancel())
-        return msgspec.json.decode(
-            patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form)), type=dict[str, Any]
-        )
+        answer = patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form))
+        return msgspec.json.decode(answer, type=dict[str, Any])
 
     def agents(self) -> list[AgentSummary]:
         return self._json("/v1/agents")

@@ -114,8 +114,8 @@ class NamedVersion(TypedDict):
     """The generation."""
 
 
-class WaitingReasons(TypedDict):
-    """Why an intent waits."""
+class WaitingSummary(IntentSummary):
+    """An intent that waits, before it is compared with others."""
 
     causes: list[VoteCause]
     """Why the intent is not permitted yet. Causes with the mode `restrict` would restrict it once it is permitted."""
@@ -127,11 +127,6 @@ class WaitingReasons(TypedDict):
     """How often the members were asked."""
     goes_on_by_itself: bool
     """Whether the node goes on without anybody's help."""
-
-
-class WaitingSummary(IntentSummary, WaitingReasons):
-    """An intent that waits, before it is compared with others."""
-
     version: NotRequired[str]
     """The id of a version whose copy waits for its own approval. The entry then has no `intent`."""
 

@@ -87,14 +87,11 @@ class Observed:
             while place < len(rules) and _ends(rules[place]) == _ends(rule):
                 place += 1
             rules.insert(place, rule)
-        return Observed(
-            tuple(
-                kept
-                for index, kept in enumerate(rules)
-                if not _ends(kept)
-                or any(not _ends(other) and patterns_overlap(other, _bare(kept)) for other in rules[:index])
-            )
-        )
+        kept: list[str] = []
+        for new in rules:
+            if not _ends(new) or any(not _ends(old) and patterns_overlap(old, _bare(new)) for old in kept):
+                kept.append(new)
+        return Observed(tuple(kept))
 
 
 def _ends(rule: str) -> bool:

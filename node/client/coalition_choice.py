@@ -62,9 +62,8 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
     first, *others = present(fitting)
     if others:
         message = f"several coalitions could be meant: {listed([first, *others])}"
-        raise UndecidedError(
-            "coalition_missing", message, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
-        )
+        hint = f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
+        raise UndecidedError("coalition_missing", message, 409, hint)
     return first
 
 

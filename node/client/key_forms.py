@@ -115,8 +115,7 @@ class Unwrapper:
         from cryptography.exceptions import InvalidTag
 
         try:
-            return dict(
-                msgspec.msgpack.decode(_suite().decrypt(wrapped, self._private, info=_INFO), type=_Pairs)
-            )
+            pairs = _suite().decrypt(wrapped, self._private, info=_INFO)
+            return dict(msgspec.msgpack.decode(pairs, type=_Pairs))
         except (InvalidTag, ValueError, msgspec.DecodeError):
             raise ConfigError("the keys that the writer has sent cannot be unwrapped") from None

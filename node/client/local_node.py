@@ -24,7 +24,7 @@ import time
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from comity.protocol.errors import ConfigError
 
@@ -121,9 +121,8 @@ class LocalNode:
         digest = hashlib.sha256()
         if self.ruled:
             try:
-                for path in sorted(
-                    file for file in self.rules.iterdir() if file.suffix in (".toml", ".cedar")
-                ):
+                files = (file for file in self.rules.iterdir() if file.suffix in (".toml", ".cedar"))
+                for path in sorted(files):
                     digest.update(f"{path.name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}\0".encode())
             except OSError as exc:
                 raise ConfigError(f"{exc.filename}: cannot be read: {exc.strerror}") from exc
@@ -169,13 +168,11 @@ class LocalNode:
                 ):
                     # Under the lock: the program of another process must not find this file empty.
                     (self.state / _PROJECT_FILE).write_text(str(self.project))
-                    report = self._spawn(action, lock)
-                    if "error" in report:
-                        raise ConfigError(str(report["error"]))
+                    self._spawn(action, lock)
         except OSError as exc:
             raise ConfigError(f"the local node cannot be started in {self.state}: {exc}") from exc
 
-    def _spawn(self, action: str, lock: int) -> dict[str, Any]:
+    def _spawn(self, action: str, lock: int) -> None:
         """Start the program, and return what it says when the node answers, or why there is none."""
         if self.log.exists() and self.log.stat().st_size > LOG_BYTES_MAX:
             self.log.unlink()
@@ -202,8 +199,9 @@ class LocalNode:
             line = process.stdout.readline(_ANSWER_BYTES)
         if not line:
             raise ConfigError(f"the local node did not start; its log is {self.log}")
-        report: dict[str, Any] = json.loads(line)
-        return report
+        report = json.loads(line)
+        if "error" in report:
+            raise ConfigError(str(report["error"]))
 
 
 def answers(home: Path) -> bool:
@@ -248,9 +246,8 @@ def _locked(path: Path, log: Path) -> Generator[int, None, None]:
 
 def is_development(environment: Mapping[str, str], *, notebook: bool = False) -> bool:
     """Whether there is a sign that somebody develops on this machine."""
-    is_hinted = bool(environment.get(DEV_VARIABLE) or notebook) and not any(
-        map(environment.get, CLUSTER_VARIABLES)
-    )
+    in_cluster = any(map(environment.get, CLUSTER_VARIABLES))
+    is_hinted = bool(environment.get(DEV_VARIABLE) or notebook) and not in_cluster
     return (is_hinted or environment.get(LOCAL_VARIABLE) == "1") and not environment.get(LAUNCHED_VARIABLE)
 
 
@@ -292,9 +289,8 @@ def latest_local_node(folder: Path) -> LocalNode | None:
                 continue
             # Code may lie below the root of a repository, and have its rules there.
             is_below = (folder / ".git").exists() and node.project.is_relative_to(folder)
-            is_around = folder.is_relative_to(node.project) and not (
-                here.ruled and node.project != here.project
-            )
+            has_other_rules = here.ruled and node.project != here.project
+            is_around = folder.is_relative_to(node.project) and not has_other_rules
             if is_around or (is_below and not here.ruled):
                 candidates.append((len(node.project.parts) if is_around else 0, mark.stat().st_mtime, node))
     return max(candidates, key=lambda candidate: candidate[:2])[2] if candidates else None

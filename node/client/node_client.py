@@ -675,10 +675,7 @@ def _partition_query(partition: str | None) -> str:
 def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: float) -> bytes:
     parts: list[bytes] = []
     size = 0
-    while True:
-        part = response.read(_CHUNK_BYTES)
-        if not part:
-            break
+    while part := response.read(_CHUNK_BYTES):
         size += len(part)
         if size > bytes_max:
             raise AnswerInvalidError(f"the node's answer is larger than {bytes_max} bytes")

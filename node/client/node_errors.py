@@ -128,7 +128,6 @@ _ERROR_OF_STATUS: Final[dict[int, type[NodeError]]] = {
     422: FormInvalidError,
     503: NoQuorumError,
 }
-_ERROR_OF_CODE: Final[dict[str, type[NodeError]]] = {"not_a_member": NotAMemberError}
 HINTS: Final[dict[str, str]] = {
     "token_wrong": "the token is that of another node, or was renewed: read it again from the node directory",
     "role_forbidden": "use the token of the role that may do this: bridge, operator or reader",
@@ -145,7 +144,7 @@ def problem_of(status: int, data: bytes) -> NodeError:
         problem = msgspec.json.decode(data, type=Problem)
     except (msgspec.DecodeError, RecursionError):
         problem = Problem(code="", message=f"the node answered with status {status} and no reason")
-    kind = _ERROR_OF_CODE.get(problem.code) or _ERROR_OF_STATUS.get(status)
+    kind = NotAMemberError if problem.code == "not_a_member" else _ERROR_OF_STATUS.get(status)
     if kind is None:
         kind = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else AnswerInvalidError
     code = problem.code or kind.default_code

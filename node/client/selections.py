@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import urllib.parse
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 NEXT: Final = "Comity-Next"
@@ -43,16 +42,7 @@ class Selection:
 
     def query(self) -> str:
         """The query of a request; empty if everything is wanted."""
-        fields: Mapping[str, object] = {
-            "since": self.since,
-            "before": self.before,
-            "asset": self.asset,
-            "class": self.data_class,
-            "outcome": self.outcome,
-            "person": self.person,
-            "member": self.member,
-            "limit": self.limit,
-        }
+        fields = {"class" if name == "data_class" else name: value for name, value in asdict(self).items()}
         filters = {name: value for name, value in fields.items() if value}
         return f"?{urllib.parse.urlencode(filters, errors='surrogateescape')}" if filters else ""
 
