@@ -31,7 +31,7 @@ DRAINED_BYTES_MAX: Final = 8 * BODY_BYTES_MAX
 """Bytes of an oversized request body to read and discard. A client that is still sending would otherwise miss the
 error response."""
 REQUESTS_MAX: Final = 512
-"""The number of requests at one time. Most of them wait for a decision. Further requests wait until one ends."""
+"""The number of requests at one time. Most of them wait for a decision. Further requests get `busy` (503)."""
 BODY_TIMEOUT_S: Final = 30.0
 """The timeout for the whole body of a request."""
 
@@ -61,10 +61,7 @@ class Caller:
 class ApiAccess:
     """Pass a request with its role to the application, or answer it with a problem.
 
-    Args:
-        tokens: role to token.
-        count: gets the role and the status of every request.
-        body_s: the timeout for the whole body of a request.
+    `tokens` are by role. `count` gets the caller's name and the status of every request.
     """
 
     def __init__(
@@ -154,7 +151,6 @@ class ApiAccess:
 
 
 def _token_in(scope: Scope) -> bytes:
-    """The token of a request; empty if it has none."""
     token = b""
     for name, value in scope["headers"]:
         if name == b"authorization" and value.startswith(_SCHEME):
@@ -179,8 +175,7 @@ class Replay:
 async def read_body(receive: Receive, bytes_max: int, within_s: float, drained_max: int = 0) -> bytes | None:
     """The whole body of a request. None if it is too long or too slow, or if the client has gone.
 
-    Args:
-        drained_max: a body that is too long is read up to this many bytes, and discarded.
+    A body that is too long is read up to `drained_max` bytes, and discarded.
     """
     parts: list[bytes] = []
     size = 0

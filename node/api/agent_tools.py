@@ -1,4 +1,4 @@
-"""The tools of an agent, as its node does them. Every call is kept with what became of it."""
+"""Serves an agent's tools. The node stores every call with its outcome."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ class _Call(PermittedCall):
             raise
 
     async def kept(self, tool: Callable[[], Any]) -> ToolAnswer:
-        """Do a tool if the agent's credential is in force, before and after. Keep what became of the request."""
+        """Run a tool if the agent's credential is in force, before and after. Store the request's outcome."""
         request = self.request
         request.detail = ""
         try:
@@ -268,7 +268,6 @@ class _Call(PermittedCall):
         return earlier
 
     def _with_decision(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
-        """An answer with the outcome and the reasons of a decision."""
         core, intent = self.at.core, bytes.fromhex(step_answer.intent)
         asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
@@ -299,7 +298,7 @@ class _Call(PermittedCall):
     make = query
 
     async def wait(self, wanted: forms.Wait) -> ToolAnswer:
-        # First this: no agent may cancel the call of another.
+        # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
         await self._earlier(wanted.request)
         ends = trio.current_time() + wanted.seconds
         async with self.at.surroundings.runners.calls.waiting(wanted.request):
@@ -366,7 +365,10 @@ class _Call(PermittedCall):
         )
 
     async def _try_work(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
-        """One try of `_work`. It may raise `OutdatedError`."""
+        """Have the extract permitted, and run the statement. For `make`, have the result permitted, too.
+
+        Raises `OutdatedError` if a list or a decision has changed meanwhile, so that `_work` tries again.
+        """
         request = self.request
         parsed, names, tables = await self._parsed(wanted.sql)
         lists = await self._in_core(self._lists, tables, asset)

@@ -1,7 +1,7 @@
 """The API of a node: over HTTP on a Unix socket, and over TLS for workers if the settings say so.
 
-There are three roles. `bridge` is for a code location, `reader` for people who look, and `operator` for people who
-hand in signed records. No role can change a decision. Every error is a `Problem` with a stable code.
+There are four roles: `bridge` runs steps, `agent` calls tools, `reader` only reads, and `operator` submits signed
+records. No role can change a decision. Every error is a `Problem` with a stable code.
 """
 
 from __future__ import annotations
@@ -66,7 +66,6 @@ log = structlog.get_logger("comity.node.api")
 
 
 def api_document() -> dict[str, Any]:
-    """The OpenAPI document of the local API."""
     return document({"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS)
 
 
@@ -92,9 +91,6 @@ def application(operations: Iterable[Operation]) -> Starlette:
     """Operations, with an answer for each kind of error."""
     handlers = {HTTPException: _on_error, ComityError: _on_error, Exception: _on_fault}
     return Starlette(routes=[operation.route for operation in operations], exception_handlers=handlers)
-
-
-# Errors
 
 
 def _problem(status: int, problem: Problem) -> Response:

@@ -143,7 +143,7 @@ async def columns(at: At, intent: RecordId) -> Response:
 @routes.post("/contact-columns", answer_named("ContactColumns"))
 async def contact_columns(at: At, form: ContactColumns) -> Response:
     """Name the columns of an output in audit mode whose values look personal."""
-    # The same bounds hold as for any other word about an output.
+    # A worker's token must cover the asset, as for a refusal.
     await at.admit(RefusalForm("", "", [form.asset], ""))
     return await at.answer(note_contact_columns, at.core, form)
 
@@ -186,7 +186,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
 
     answer = await at.answer(recorded)
     if form.subjects and not form.partition:
-        # It may be a list, and the period may be 0.
+        # The version may be a list whose withdrawal period is 0.
         await end_periods_within(at.service, home)
     return answer
 

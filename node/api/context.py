@@ -81,7 +81,6 @@ class ApiDependencies:
         seen: node name to whether it is connected, and since when.
         facts: the metrics.
         page_link: makes a link that lets one browser into the web page, once.
-        home: the node's home, for notes that its doctor reads.
         desks: the context of each coalition of the node, by its id.
         open_joined: opens coalitions that the home has joined while the node runs.
         runners: run the queries of agents.
@@ -142,11 +141,7 @@ class RequestContext:
                 await self.service.call(require_within, core, self.worker, asked)
 
     def of(self, core: CoalitionCore) -> RequestContext:
-        """The same request, in another coalition of the node.
-
-        Raises:
-            Refused: `starting`: the coalition is being opened.
-        """
+        """The same request, in another coalition. Refused with `starting` while the node opens that coalition."""
         if core is self.core:
             return self
         context = self.surroundings.desks.get(core.coalition)
@@ -155,20 +150,12 @@ class RequestContext:
         return replace(context, worker=self.worker, repeats_s=self.repeats_s)
 
     async def named(self, coalition: str) -> RequestContext:
-        """The same request, in the coalition with a name or an id.
-
-        Raises:
-            Refused: `not_a_member`, `coalition_missing`, `governance_missing`.
-        """
+        """The same request, in the coalition with a name or an id. Raises as `core_named`."""
         await self.surroundings.open_joined()
         return self.of(await self.service.call(core_named, self.core, coalition))
 
     async def about(self, subject: str = "") -> RequestContext:
-        """The same request, in the only coalition that knows a record, an asset or a run.
-
-        Raises:
-            Refused: `coalition_missing`.
-        """
+        """The same request, in the coalition that knows a record, an asset or a run. Raises as `core_knowing`."""
         if not self.core.coalitions.are_several:
             return self
         return self.of(await self.service.call(core_knowing, self.core, subject))
@@ -258,9 +245,5 @@ def json_answer(value: object) -> Response:
 
 
 def id_of(text: str) -> bytes:
-    """The record id in a path or a form.
-
-    Raises:
-        Refused: the text is not an id.
-    """
+    """The record id in a path or a form. Other text is refused with `form_invalid`."""
     return id_in_form(text, "id")

@@ -89,7 +89,7 @@ async def ended(at: At, form: EndedRunForm) -> Response:
 
 
 def _standing(at: RequestContext, run: str) -> RunStanding:
-    """The state of a run. A worker knows only runs within the bounds of its token."""
+    """A run outside the bounds of a worker's token is `unknown` to that worker."""
     if at.worker is not None and not is_within(at.core, at.worker, EndedRunForm(run)):
         return RunStanding(run, "unknown")
     return launches.standing_of(at.core, run)

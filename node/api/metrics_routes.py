@@ -64,11 +64,7 @@ def is_loopback_host(host: str) -> bool:
 
 
 async def serve_metrics(facts: Facts, where: str, *, task_status: trio.TaskStatus[tuple[str, int]]) -> None:
-    """Serve the metrics on a loopback port until cancelled. The task status is the address.
-
-    Raises:
-        ConfigError: the port is taken.
-    """
+    """Serve on a loopback port until cancelled. The task status is the address. Raises as `open_port`."""
     with open_port(where, "metrics_listen") as listener:
         task_status.started(listener.getsockname()[:2])
         await serve(MetricsPort(facts), listener, connections_max=CONNECTIONS_MAX)

@@ -83,7 +83,6 @@ def list_named(name: str) -> dict[int, dict[str, Any]]:
 
 
 def content_of(media_type: str, schema: Mapping[str, Any]) -> dict[str, Any]:
-    """A response with one type of content."""
     return {"content": {media_type: {"schema": schema}}}
 
 
@@ -113,7 +112,6 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
 
 
 def _operation_entry(operation: Operation, path: str) -> dict[str, Any]:
-    """An operation. Its id names the function, the path and the method."""
     name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
     entry: dict[str, Any] = {
         "tags": [operation.tag],

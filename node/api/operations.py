@@ -1,8 +1,7 @@
 """The operations of an HTTP application: a path, and a function whose annotations say what it takes from a request.
 
 - `Request`: the request itself.
-- `Annotated[T, Made(function)]`: the result of an async function, which takes from the request what its own annotations
-  say.
+- `Annotated[T, FromRequest(function)]`: the result of an async function, whose parameters follow the same rules.
 - the name of a part of the path: that part, as text.
 - a dataclass: the body, in JSON.
 - anything else: a value of the query. `msgspec.Meta` bounds it, and explains it in the OpenAPI document. An underscore
@@ -74,11 +73,7 @@ class Parameters:
         self.query = msgspec.defstruct("Query", query, kw_only=True, rename=lambda name: name.rstrip("_"))
 
     async def call(self, request: Request) -> Any:
-        """Call the function for a request.
-
-        Raises:
-            Refused: `form_invalid`.
-        """
+        """Call the function for a request. Values that do not fit its annotations are refused with `form_invalid`."""
         arguments = dict.fromkeys(self._whole, request)
         for name, nested in self.made.items():
             arguments[name] = await nested.call(request)
@@ -111,7 +106,7 @@ async def _body(request: Request, kind: type[Any]) -> Any:
 
 
 def _untyped_body(body: bytes) -> object:
-    """A body without a form. msgspec has found what is wrong before the end, so the rest may be no JSON."""
+    """None if the body is not JSON: msgspec stops at the first wrong value, and has not read the rest."""
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(body)
     return None

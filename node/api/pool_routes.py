@@ -42,7 +42,6 @@ operator_routes = routes_for("operator")
 
 
 async def _named_or_all_cores(at: RequestContext, request: Request) -> list[CoalitionCore]:
-    """The coalition that a request names, or else all."""
     if request.headers.get(COALITION):
         return [(await at.meant(request)).core]
     await at.surroundings.open_joined()
@@ -52,7 +51,10 @@ async def _named_or_all_cores(at: RequestContext, request: Request) -> list[Coal
 async def _with_table(
     at: RequestContext, request: Request, table: str, *, or_offer: bool = False
 ) -> RequestContext:
-    """The same request, in the only coalition whose policy describes a table."""
+    """The same request, in the only coalition whose policy describes a table.
+
+    With `or_offer`, coalitions in which this organization has offered the table go first.
+    """
 
     def having(cores: list[CoalitionCore]) -> CoalitionCore:
         holders = [core for core in cores if table in tables_in_force(core.holdings)]

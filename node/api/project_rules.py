@@ -51,7 +51,11 @@ class ProjectRules:
     def check(
         self, core: CoalitionCore, form: StepForm, *, is_strict: bool
     ) -> tuple[list[str], list[TermForm]]:
-        """The warnings for a step's log, and the causes for which it must not run."""
+        """The warnings for a step's log, and the causes for which it must not run.
+
+        Unpublished rules stop a step only with `is_strict`, outside previews, and in a coalition of one. They must have
+        an error, or protect one of the step's outputs more. A second intent is not checked again.
+        """
         if form.follows:
             return [], []
         edits = list(_edits(core, form.policies))

@@ -101,13 +101,11 @@ async def _selection(
 
 
 SelectionParameter: TypeAlias = Annotated[Selection, FromRequest(_selection)]
-"""The parameter by which a route gets the selection."""
 
 
 async def _page_answer(
     at: RequestContext, entries: Callable[[CoalitionCore, Selection], Listed], chosen: Selection
 ) -> Response:
-    """Answer with one page of a list."""
     page = await at.service.call(entries, at.core, chosen)
     answer = json_answer(page.rows)
     if page.next:

@@ -86,14 +86,7 @@ def _remove_stale(path: Path) -> None:
 
 
 def open_port(where: str, setting: str) -> socket.socket:
-    """Listen at a `host:port` of the settings.
-
-    Args:
-        setting: the name of the setting, for the message.
-
-    Raises:
-        ConfigError: the port is taken.
-    """
+    """Listen at a `host:port`. If that fails, a `ConfigError` names the `setting`."""
     host, port = host_and_port(where)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
@@ -109,10 +102,9 @@ def open_port(where: str, setting: str) -> socket.socket:
 
 
 async def serve_on_socket(app: Any, path: Path, *, task_status: trio.TaskStatus[list[str]]) -> None:
-    """Serve until cancelled, then remove the socket. A client can repeat any request that was answered.
+    """Serve until cancelled, then remove the socket. Raises as `open_socket`.
 
-    Raises:
-        ConfigError: as for `open_socket`.
+    A client can repeat any request that was answered.
     """
     listener = open_socket(path)
     try:
@@ -131,13 +123,10 @@ async def serve(
     tls: ssl.SSLContext | None = None,
     answer_s: float | None = None,
 ) -> None:
-    """Serve on a socket that listens, until cancelled.
+    """Serve on a socket that listens, until cancelled. `answer_s` replaces `ANSWER_S`.
 
-    Args:
-        connections_max: if there are more connections, the one that has been idle for the longest time is closed. If
-            none is idle, the new connection waits, and each busy connection is closed after its answer.
-        tls: encrypts the connections, if it is given.
-        answer_s: the timeout for one piece of an answer, if not `ANSWER_S`.
+    At `connections_max`, a new connection closes the oldest idle one. If none is idle, the new connection waits, and
+    each busy connection is closed after its answer.
     """
     config = ServerConfig()
     config.accesslog = None
@@ -196,7 +185,6 @@ class _Connection(TCPServer):
         await super().protocol_send(event)
 
     async def _send_in_pieces(self, data: bytes) -> None:
-        """Send data, piece by piece."""
         whole = memoryview(data)
         async with self.send_lock:
             for begin in range(0, len(whole), PIECE_BYTES):
@@ -247,7 +235,6 @@ class _OpenConnections:
         return self._newcomers > self._most - len(self._open)
 
     def leave(self, connection: _Connection) -> None:
-        """Free a place."""
         self._open.pop(connection, None)
         self._left.set()
         self._left = trio.Event()

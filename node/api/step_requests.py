@@ -44,7 +44,7 @@ HEAD_UNKNOWN_S: Final = 10.0
 HEADS_AT_ONCE: Final = 8
 """Requests to one writer at a time."""
 NAMES_LOOKED_AT_MAX: Final = 256
-"""Assets of partners that are asked for when somebody looks around."""
+"""The number of partners' assets whose newest version is fetched before they are listed."""
 LOOK_EVERY_S: Final = 1.0
 NEEDED_S: Final = 3.0
 """The longest wait for challenges on which a decision may depend."""

@@ -49,11 +49,6 @@ async def versions(at: In, asset: str = "", after: Unsigned = 0) -> Response:
 
 
 def _intent_of(core: CoalitionCore, start: str) -> bytes:
-    """The intent of a start of this organization.
-
-    Raises:
-        Refused: `start_unknown`.
-    """
     start_id = id_in_form(start, "start")
     started = core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
     if started is None or started.member != core.identity.member:

@@ -1,6 +1,6 @@
-"""Holds back the work under an intent, or on a version, that a coalition which is out has to record, too.
+"""Refuses work that an unavailable ("out") coalition would have to record, too.
 
-`require_open` in `comity.node.core.coalitions` holds back new steps. These are functions of the core.
+`require_open` in `comity.node.core.coalitions` holds back new steps. Call these functions in the worker's thread.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from comity.protocol.errors import ConfigError
 
 
 def require_none_out(core: CoalitionCore, asked: object) -> None:
-    """Check a request of the bridge. `asked` is its form, or the id of an intent as bytes.
+    """Refuse with `governance_missing` if an unavailable coalition covers the assets, or may hold the record.
 
-    Raises:
-        Refused: `governance_missing`.
+    `asked` is a form, or the id of an intent. Call this only while a coalition is unavailable. A read without an intent
+    passes in audit mode. The release of a version that the node holds always passes.
     """
     match asked:
         case bytes():

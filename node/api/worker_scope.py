@@ -1,8 +1,8 @@
 """Hold workers to the bounds of their tokens: the assets that they may make, and the realm.
 
 A worker makes the versions that its token covers, and does everything else for those alone: it reads inputs under its
-own intents, starts, records, discards, checks and publishes. Steps that no policy covers have no bounds. Functions of
-the core.
+own intents, starts, records, discards, checks and publishes. Steps that no policy covers have no bounds. Call these
+functions on the core's thread.
 """
 
 from __future__ import annotations
@@ -39,10 +39,9 @@ from comity.protocol.writing.identifiers import PRODUCTION
 
 
 def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> None:
-    """Check a request of a worker. `asked` is its form, or the id of an intent as bytes.
+    """Refuse with `outside_of_token` unless the token covers the assets and the realm of the request's work.
 
-    Raises:
-        Refused: `outside_of_token`, with the asset or the realm, the name of the token, and what to do.
+    `asked` is a form, or the id of an intent. An intent or a version that this coalition does not hold passes.
     """
     match asked:
         case bytes():
@@ -75,7 +74,6 @@ def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> N
 
 
 def is_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
-    """Whether a worker may ask for this."""
     try:
         require_within(core, worker, asked)
     except Refused:
@@ -98,7 +96,7 @@ def _require_step(core: CoalitionCore, worker: WorkerToken, form: StepForm) -> N
 
 
 def _require_intent(core: CoalitionCore, worker: WorkerToken, intent: bytes) -> None:
-    """If the intent is not held here, the route says so."""
+    """The token must cover all outputs, and the credential's realm. The route reports an unknown intent."""
     record = core.holdings.get(intent, Intent)
     if record is None:
         return
@@ -125,6 +123,7 @@ def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None
 
 
 def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm) -> None:
+    """The token must cover the outputs, and each known input that the worker's intents of the run do not name."""
     _require_assets(core, worker, form.assets)
     known = _inputs_of_run(core, worker, form.run) if form.inputs else frozenset[bytes]()
     for read in form.inputs:
@@ -134,7 +133,6 @@ def _require_refusal(core: CoalitionCore, worker: WorkerToken, form: RefusalForm
 
 
 def _inputs_of_run(core: CoalitionCore, worker: WorkerToken, run: str) -> frozenset[bytes]:
-    """The versions that the worker's intents of a run rest on."""
     # No other id belongs to a run, and the store could not look for it.
     rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
     intents = (core.holdings.get(row.intent, Intent) for row in rows if is_within(core, worker, row.intent))

@@ -103,11 +103,7 @@ def _bare(rule: str) -> str:
 
 
 def read_observed(home: Path) -> Observed:
-    """The assets in audit mode.
-
-    Raises:
-        ConfigError: the file cannot be read, or is not such a list.
-    """
+    """The assets in audit mode; none without the file. An unreadable or malformed file raises `ConfigError`."""
     path = home / OBSERVED_FILE
     try:
         with path.open("rb") as file:

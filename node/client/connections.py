@@ -113,8 +113,6 @@ OTHER_USER: Final = (
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """An HTTP connection to a Unix socket instead of a host and port."""
-
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
         self._path = path

@@ -55,11 +55,9 @@ _NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\b(?:c
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """The local node of a project.
+    """The local node of a project, whose folder has the rules in `comity/`, or could have them.
 
-    Attributes:
-        project: the folder that has the rules in `comity/`, or could have them.
-        ruled: whether there are rules. Otherwise everything is in audit mode.
+    Unless it is `ruled`, everything is in audit mode.
     """
 
     project: Path
@@ -173,7 +171,7 @@ class LocalNode:
             raise ConfigError(f"the local node cannot be started in {self.state}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
-        """Start the program, and return what it says when the node answers, or why there is none."""
+        """Run `comity.node.local`, and wait until it reports that the node answers, or an error."""
         if self.log.exists() and self.log.stat().st_size > LOG_BYTES_MAX:
             self.log.unlink()
         words = (sys.executable, "-P", "-m", "comity.node.local", action, str(self.home), str(lock))
@@ -245,7 +243,10 @@ def _locked(path: Path, log: Path) -> Generator[int, None, None]:
 
 
 def is_development(environment: Mapping[str, str], *, notebook: bool = False) -> bool:
-    """Whether there is a sign that somebody develops on this machine."""
+    """Whether a local node may start: with `COMITY_LOCAL=1`, or outside clusters under `dagster dev` or in a notebook.
+
+    It never may in a container that Dagster has launched.
+    """
     in_cluster = any(map(environment.get, CLUSTER_VARIABLES))
     is_hinted = bool(environment.get(DEV_VARIABLE) or notebook) and not in_cluster
     return (is_hinted or environment.get(LOCAL_VARIABLE) == "1") and not environment.get(LAUNCHED_VARIABLE)

@@ -592,7 +592,6 @@ class NodeClient:
         bytes_max: int = ANSWER_BYTES_MAX,
         repeats_s: float | None = None,
     ) -> bytes:
-        """Send one request, and return the body of its answer."""
         return self._answered(method, path, body, wait_s, bytes_max, repeats_s)[0]
 
     def _answered(
@@ -604,7 +603,7 @@ class NodeClient:
         bytes_max: int = ANSWER_BYTES_MAX,
         repeats_s: float | None = None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
-        """Send one request, and return the body and the headers of its answer. Start a local node that has ended."""
+        """Send a request. If a local node has ended, start it, and send the request again."""
         try:
             return self._sent(method, path, body, wait_s, bytes_max, repeats_s)
         except NodeNotRunningError:
@@ -622,12 +621,9 @@ class NodeClient:
         bytes_max: int,
         repeats_s: float | None,
     ) -> tuple[bytes, http.client.HTTPMessage]:
-        """Send one request, and return the body and the headers of its answer.
+        """Send one request. All errors of other libraries are translated here.
 
-        All errors of other libraries are translated here.
-
-        Args:
-            repeats_s: how many seconds ago the same request was sent first, if its answer was lost.
+        `repeats_s` is how many seconds ago the same request was sent first, if its answer was lost.
         """
         if not 0.0 <= wait_s <= WAIT_S_MAX:
             raise FormInvalidError(f"a wait of {wait_s:g} s is not between 0 and {WAIT_S_MAX:g} s")

@@ -1,6 +1,6 @@
 """The jobs that a node gives to the runner of an agent's queries, and the pipe on which they travel.
 
-The runner is a program of the bridge (`steps/agent_queries`). It passes statements to its sandbox in the same way.
+The runner is a program in `steps/agent_queries`. It passes statements to its sandbox in the same way.
 """
 
 from __future__ import annotations
