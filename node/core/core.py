@@ -111,9 +111,7 @@ class CoalitionCore(BaseCore):
     """One node in one coalition.
 
     Args:
-        identity: the identity of this node.
         store: the node's store. Its governance records are read at once.
-        clock: the only clock.
         engines: the engines that this node can judge by, by their ids.
         epochs: the epoch chain to begin with, from the coalition file and the store.
         catches_up: whether the node votes only after it has gone through the records that others hold. A node with a
@@ -288,7 +286,7 @@ class CoalitionCore(BaseCore):
         return answer
 
     def receive_answer(self, member: str, ask: bytes, payload: bytes) -> None:
-        """A peer answered an ask."""
+        """Pass a peer's vote to the requester. Any other answer counts as an abstention."""
         try:
             answer = decode_answer(payload)
             vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
@@ -461,7 +459,6 @@ class CoalitionCore(BaseCore):
         Args:
             members: the members that the records are offered to; None: all members.
             own: whether this organization has written them.
-            durable: as in `admit`.
         """
         admission = self.admit(list(records), own=own, durable=durable)
         self.offer((verified.record for verified in admission.admitted), members)

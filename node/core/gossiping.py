@@ -42,11 +42,7 @@ PENDING_MAX: Final = 1_024
 
 
 class GossipTask:
-    """Publishes and receives notices while `run` runs.
-
-    Args:
-        service: the node. It calls `tell` when it has news.
-    """
+    """Publishes and receives notices until `run` is cancelled. The service calls `tell` when it has news."""
 
     def __init__(self, service: Service, gossip: Gossip) -> None:
         self._service = service
@@ -62,7 +58,6 @@ class GossipTask:
         self._more.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Publish and receive notices until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tell_always)
             heard = self._gossip.heard()

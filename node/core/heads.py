@@ -162,7 +162,7 @@ def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[VerifiedRecord
 def _may_be_head(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Actuation]) -> bool:
     """Whether an actuation may be a head: its writer promoted it, under its own permit in an epoch of this coalition.
 
-    The votes under the permit are checked when the lineage is used.
+    The permit's intent must be the writer's, and name the slot. The votes are checked when the lineage is used.
     """
     body = record.body
     if record.header.outcome != "promoted" or record.header.coalition != coalition:
@@ -193,7 +193,10 @@ def _asks_for(group: ItemClass, body: Actuation) -> bool:
 
 
 def is_overtaken(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
-    """Whether a new request for the same work would need a new intent. An approval of this intent is then useless."""
+    """Whether an intent has an expired credential or ticket, or an input or output whose version has changed.
+
+    A new request for the same work would need a new intent, so an approval of this intent is useless.
+    """
     return (
         _has_expired(core.holdings, intent, core.clock.now())
         or _has_newer_outputs(core, intent)

@@ -23,12 +23,11 @@ class _GuardedKey:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of this node.
+    """The names and keys of this node in one coalition.
 
     Attributes:
         member: the organization's trust domain.
         node: the node's SPIFFE id.
-        author: the node's key, in this coalition.
         automation: id of the credential for runs that name no credential, if the settings contain it.
         earlier: earlier keys of the node, for the ballots of an epoch that names one of them.
     """

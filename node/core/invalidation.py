@@ -167,7 +167,6 @@ def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
 
 
 def _not_withdrawn(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
-    """The reports that were not withdrawn."""
     against = core.holdings.adverse_about
     return [r for r in reports if all(record.header.kind != "revocation" for record in against({r.id}))]
 

@@ -49,11 +49,7 @@ _REFUSED: Final = (
 
 
 class OutsideWitness:
-    """Implements `Witness` for the log of one coalition.
-
-    Args:
-        key, url, monitor: its verifier key, submission prefix and monitoring prefix, which were checked before.
-    """
+    """Implements `Witness` for one coalition's log. The arguments are the checked fields of a `NamedWitness`."""
 
     def __init__(self, core: CoalitionCore, key: str, url: str, monitor: str) -> None:
         # Some lists of witnesses give the key the type of a log's key. Its cosignatures have their own type.

@@ -97,6 +97,8 @@ class Reply:
 class OwnLog:
     """The logs in a node's store. The last one is that of the node's key, after `begin`.
 
+    The argument `certificates` has those of all keys of this node, the oldest first.
+
     Attributes:
         problems: by witness, why its last answer had no cosignature.
     """
@@ -147,7 +149,6 @@ class OwnLog:
         """Begin the log of the node's key, or check the one that it has. Call this before the node signs anything else.
 
         Args:
-            certificates: those of all keys of this node.
             is_lost: whether the store takes the place of one that is gone.
             restored: if the home was restored since the last log began, the times of the backup and of the restore.
 
@@ -213,7 +214,7 @@ class OwnLog:
         return True
 
     def _thin_checkpoints(self) -> None:
-        """Remove the newest checkpoint before the next one is stored, unless it dates records better than the rest."""
+        """Before a new checkpoint, drop the last if it is close to the one before, unless only it is witnessed."""
         if len(kept := self._store.every(KeptCheckpoint, self.origin, last=2)) <= 1:
             return
         earlier, last = kept
@@ -246,11 +247,7 @@ class OwnLog:
         reply: Reply,
         certificates: Sequence[NodeCertificate],
     ) -> bool:
-        """Take the reply of a witness. Returns whether to ask again, because it knows another size.
-
-        Args:
-            certificates: those of all keys of this node, the oldest first.
-        """
+        """Take the reply of a witness. Returns whether to ask again, because it knows another size."""
         held = (signed.checkpoint for signed in self.compare(reply.held, certificates))
         size = next((other.size for other in held if other.origin == self.origin), reply.size)
         sent = signed_checkpoint(request.note, certificates) if request is not None else None
@@ -300,9 +297,6 @@ class OwnLog:
         """Compare notes with the store. Returns those that a key of this node has signed in this coalition.
 
         A note that the store does not lead to stops the node. If it is of an earlier log, the loss is put on record.
-
-        Args:
-            certificates: those of all keys of this node, the oldest first.
         """
         signed = filter(None, (signed_checkpoint(note, certificates) for note in dict.fromkeys(notes)))
         own = [note for note in signed if is_in(note.checkpoint.origin, self._coalition)]

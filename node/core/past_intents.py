@@ -30,12 +30,7 @@ UNDER_WAY_MAX: Final = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class PastIntent:
-    """One intent that is not in memory.
-
-    Attributes:
-        offered: the records that came with it.
-        own: the records about it that this node wrote.
-    """
+    """An intent from the store, with the records that came with it, and those that this node wrote about it."""
 
     intent: VerifiedRecord[Intent]
     offered: tuple[AnyRecord, ...]
@@ -53,9 +48,6 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
 
     If the store is a copy, intents from before the copy are not resumed. The node with the other store may have
     finished them, and a slot is filled only once. These intents expire. A caller that still wants the work asks again.
-
-    Args:
-        author: the node's key.
     """
     for row in store.intents(status=UNDECIDED, limit=UNDER_WAY_MAX):
         intent = holdings.get(row.intent, Intent)

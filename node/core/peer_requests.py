@@ -155,7 +155,7 @@ def _vote(
 
 
 def _voucher_word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
-    """A node that has not caught up may lack the record that speaks against a version."""
+    """Answer for a voucher, but decline until the node has caught up: it may lack an adverse record."""
     return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
 
 
@@ -216,6 +216,7 @@ def _epochs(core: CoalitionCore, request: FeedFrame) -> PageFrame:
 
 
 def _records_frame(core: CoalitionCore, records: Iterable[SignedRecord]) -> RecordsFrame:
+    """The first records of this coalition that fit into one frame."""
     chosen: list[bytes] = []
     size = 0
     for record in records:

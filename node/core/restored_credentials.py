@@ -92,7 +92,10 @@ def carried_over(
     credential: VerifiedRecord[Credential],
     now: int,
 ) -> str:
-    """`revoked` or `suspended` if a credential's own record of that may be lost; otherwise empty."""
+    """`revoked` or `suspended` if a restore may have lost such a record, by those for the same key; otherwise empty.
+
+    A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
+    """
     state = ""
     for link in _with_earlier_keys(holdings, credential):
         for record, target in taken.get(link.body.key, ()):
@@ -125,7 +128,11 @@ def _applies(
     *,
     is_earlier: bool,
 ) -> bool:
-    """Whether a revocation or suspension of one credential may have had a twin for another one of the same key."""
+    """Whether a record that takes back `target` also counts for `link`, a credential of the same key.
+
+    `link` must be from before the last restore, and not newer than the record. A stolen or lost key counts unless it
+    was replaced. Other reasons count only between a backup and its restore, for `target` and its counterparts.
+    """
     at, issued = record.header.at, link.header.at
     if restores[-1].predates(link.record) or issued > at:
         return False

@@ -76,12 +76,7 @@ class Runner(Protocol):
 
 
 class Service:
-    """One node, running.
-
-    Args:
-        core: the machines. From now on only the worker's thread uses them.
-        runner: the worker's thread.
-    """
+    """One coalition's core, running. From now on only the thread of `runner` uses the core."""
 
     def __init__(self, core: CoalitionCore, runner: Runner) -> None:
         self.core = core
@@ -215,10 +210,7 @@ class Service:
         await self._take_from(nodes, encode_frame(frame))
 
     async def fetch(self, ids: tuple[bytes, ...], nodes: Iterable[PeerName]) -> bool:
-        """Ask nodes for records by their ids, one after the other, until all records are held.
-
-        Returns whether all records are held.
-        """
+        """Ask nodes for records by their ids, one after the other, until all are held. Returns whether they are."""
         for node in nodes:
             name = await self._take_from([node], encode_frame(FetchFrame(ids=ids)))
             if name is not None:
@@ -246,10 +238,7 @@ class Service:
     async def bring(self, missing: Callable[[], tuple[bytes, ...]], within_s: float) -> tuple[bytes, ...]:
         """Fetch records from the connected nodes, until all are held, no node has more of them, or the time is over.
 
-        Args:
-            missing: returns the ids that are missing now. It runs in the worker's thread, after every answer.
-
-        Returns the ids that are still missing.
+        Returns the ids that are still `missing`. That function runs in the worker's thread, after every answer.
         """
 
         async def ask(name: PeerName, answered: trio.Event) -> None:

@@ -44,11 +44,7 @@ def collecting_later() -> Generator[None, None, None]:
 
 
 class VerifiedFeed:
-    """The mark of one coalition's feed.
-
-    Attributes:
-        count: the number of records before the mark.
-    """
+    """The mark of one coalition's feed, after `count` records."""
 
     def __init__(self, store: Store, coalition: bytes, author: Author) -> None:
         self._store = store
@@ -77,11 +73,7 @@ class VerifiedFeed:
             position += len(page)
 
     def follow(self, held: int, is_verified: Callable[[SignedRecord], bool]) -> None:
-        """Move the mark over one page of records, up to the first that is not verified.
-
-        Args:
-            held: the number of governance records that are held. If only a few are new, the mark stays.
-        """
+        """If `MARK_EVERY` of the `held` records are new, move the mark one page, up to the first unverified record."""
         if held - self.count < MARK_EVERY:
             return
         before = self.count

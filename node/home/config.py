@@ -564,12 +564,7 @@ def settings() -> Iterator[Setting]:
 
 
 def read_config(path: Path) -> Config:
-    """Read `node.toml`.
-
-    Raises:
-        ConfigError: the file is missing or not TOML; a key is unknown or missing; a value is not what it has
-            to be.
-    """
+    """Raises: ConfigError: the file is missing or not TOML, a key is unknown or missing, or a value is invalid."""
     return config_in(read_toml(path, CONFIG_BYTES_MAX))
 
 

@@ -89,7 +89,7 @@ def as_handed(purpose: str, key: bytes) -> bytes:
 
 
 def read_handed(path: Path) -> tuple[str, bytes]:
-    """The purpose and the key in such a file.
+    """The purpose and the key in a file of `comity key share`.
 
     Raises:
         ConfigError: it is no such file, or it was changed.

@@ -222,11 +222,7 @@ class Home:
         )
 
     def require_short(self) -> None:
-        """Check that the path of the home is short enough for its socket.
-
-        Raises:
-            ConfigError: it is too long.
-        """
+        """Raise a `ConfigError` if the path of the home is too long for its socket."""
         if len(os.fsencode(self.socket.absolute())) > SOCKET_BYTES_MAX:
             raise ConfigError(
                 f"node directory {self.path}: its path is too long, because its socket {self.socket.name} may have a"
@@ -234,11 +230,7 @@ class Home:
             )
 
     def require_private(self) -> None:
-        """Check that nobody else may look into the home.
-
-        Raises:
-            ConfigError: a folder is missing, or others may look into it.
-        """
+        """Raise a `ConfigError` if the home or its folder of keys or tokens is missing, or open to other users."""
         if not self.config.exists() and not self.keys.exists():
             raise ConfigError(f"{self.path} is not a node directory: `comity node init` makes one")
         for folder in (self.path, self.keys, self.tokens):

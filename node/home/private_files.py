@@ -69,11 +69,7 @@ def read_private(path: Path, bytes_max: int, what: str) -> bytes:
 
 
 def read_toml(path: Path, bytes_max: int) -> TomlDocument:
-    """Read a TOML file.
-
-    Raises:
-        ConfigError: the file is missing, unreadable, longer than `bytes_max`, or not TOML.
-    """
+    """Raises: ConfigError: the file is missing, unreadable, longer than `bytes_max`, or not TOML."""
     return parse_toml(read_file(path, bytes_max)[0], bytes_max, str(path))
 
 
@@ -111,12 +107,9 @@ def write_file(
 
 
 def require_no_device(path: Path) -> None:
-    """Check that a file may be written at this path.
+    """Raise a `ConfigError` if a device, a pipe or a socket is at a path.
 
-    The file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
-
-    Raises:
-        ConfigError: a device, a pipe or a socket is there.
+    A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
     """
     if _is_special(path):
         raise ConfigError(f"{path}: this is a device or a pipe, not a file")

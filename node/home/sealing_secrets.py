@@ -37,11 +37,7 @@ def _listed_ids(home: Home) -> list[bytes]:
 
 
 def secret_named(home: Home, name: bytes) -> bytes:
-    """A secret by its id.
-
-    Raises:
-        ConfigError: it is missing or damaged.
-    """
+    """Raises: ConfigError: the secret with this id is missing or damaged."""
     path = _place(home, name)
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
     if secret_id(secret) != name:

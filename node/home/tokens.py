@@ -39,11 +39,7 @@ def make_tokens(home: Home) -> None:
 
 
 def read_token(path: Path) -> bytes:
-    """Read a token.
-
-    Raises:
-        ConfigError: the file is missing, empty, or others may read it.
-    """
+    """Raises: ConfigError: the file is missing or too short, or others may read it."""
     token = read_private(path, TOKEN_FILE_BYTES_MAX, "token").strip()
     if len(token) < TOKEN_BYTES:
         raise ConfigError(
@@ -54,16 +50,12 @@ def read_token(path: Path) -> bytes:
 
 
 def read_tokens(home: Home) -> dict[str, bytes]:
-    """Read the token of every role.
-
-    Raises:
-        ConfigError: as `read_token`.
-    """
+    """Raises: ConfigError: as `read_token`."""
     return {role: read_token(home.token(role)) for role in ROLES}
 
 
 def read_bearer_token(home: Path, file: str) -> bytes:
-    """Read the token for an OpenLineage endpoint, as `read_secret` reads a secret. The endpoint chooses its length.
+    """Read an OpenLineage token or a login's client secret, as `read_secret`. The other side chooses its length.
 
     Raises:
         ConfigError: the file is missing or is not one line of ASCII, or others may read it.
@@ -75,10 +67,7 @@ def read_bearer_token(home: Path, file: str) -> bytes:
 
 
 def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> bytes:
-    """Read the secret that this node shares with the receiver of its webhook. Empty if the settings name no file.
-
-    Args:
-        file: the path of the file, relative to the home.
+    """Read the secret of a webhook or a proxy from a file, relative to the home. Empty if `file` is empty.
 
     Raises:
         ConfigError: the file is missing or too short, or others may read it.

@@ -369,7 +369,7 @@ class Store(Database):
     def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None:
         self._save("cursors", cursor, peer=peer, coalition=coalition)
 
-    # What is said once
+    # Records that the node signs only once
 
     def vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         """Keep this node's vote on (coalition, intent, t), or return the vote that was kept before.
@@ -427,7 +427,7 @@ class Store(Database):
                 self._run(sql_statements.INSERT_ONCE, slot=slot, row=row)
         return record
 
-    # What this node knows for itself
+    # Local data of this node
 
     def save(self, row: TableRow) -> None:
         """Keep one of the `notes`. It replaces the row with the same key."""

@@ -75,7 +75,6 @@ class PrunedStore:
             return self._connection.execute(statement, values).fetchall()
 
     def get(self, record_id: bytes) -> SignedRecord | None:
-        """A record by its id."""
         rows = self._rows(RECORD, {"id": record_id})
         return record_of(rows[0]) if rows else None
 

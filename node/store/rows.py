@@ -55,12 +55,7 @@ class FeedPage:
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """The position up to which a peer's feed was read.
-
-    Attributes:
-        incarnation: the incarnation of the peer's store. If it has changed, positions are invalid: go back to 0.
-        position: the last position that was read.
-    """
+    """The last position that was read in a peer's feed. If the incarnation of its store has changed, go back to 0."""
 
     incarnation: bytes
     position: int
@@ -118,7 +113,6 @@ class IntentRow:
     """The state of one of this node's intents. It is not shared with other nodes.
 
     Attributes:
-        intent: id of the intent record.
         run, step: the run and the step that asked for the intent.
         dedup: equal for intents that ask for the same work. The node decides what is compared.
         status: a word that the node chooses.
@@ -235,11 +229,6 @@ def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
 
 
 def require_kind(record: SignedRecord, kind: str) -> None:
-    """Check that a record has the expected kind.
-
-    Raises:
-        LocalProtocolError: the record has another kind.
-    """
     if record.header.kind != kind:
         raise LocalProtocolError(f"a record of kind {record.header.kind} where {with_article(kind)} is kept")
 

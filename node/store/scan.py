@@ -98,7 +98,7 @@ class Scan:
         return [self._run(count, (end,)).fetchone()[0] for end in (*firsts, INT_MAX)]
 
     def _needed(self, checkpoints: list[tuple[bytes, int, int]]) -> list[bytes]:
-        """The notes for the report, of some with their time and their number of witnesses."""
+        """The notes that the report needs. Each checkpoint is a note, its time and its number of witnesses."""
         return [note for note, _, _ in checkpoints]
 
     def records(

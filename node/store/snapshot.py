@@ -39,11 +39,7 @@ def snapshot(store: Path, target: Path) -> None:
 
 
 def require_sound(store: Path) -> None:
-    """Check a store's file from its first page to its last.
-
-    Raises:
-        StoreError: the file is damaged, or is not a store.
-    """
+    """Check every page of a file, and raise a `StoreError` if it is damaged or is not a store."""
     with reading(store) as connection:
         findings = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
     if findings != ["ok"]:

@@ -46,11 +46,7 @@ OR key IN (SELECT key FROM records WHERE kind IN ('ask', 'vote') AND own_index I
 
 
 def require_schema(path: Path, schema: str) -> None:
-    """Check that this program reads the schema of a store.
-
-    Raises:
-        StoreError: it does not.
-    """
+    """Raise a `StoreError` unless this program reads the schema of a store."""
     if schema not in map(str, range(1, SCHEMA + 1)):
         raise StoreError(
             f"store {path} has schema {schema}; this program reads 1 to {SCHEMA}. "
