@@ -80,10 +80,8 @@ class Agent:
         """The requests that it may still make today. Those of a delegate count for its delegators, too."""
         today, requests = start_of_day(self.core), requests_of(self.core)
         limited = (link for link in self.links() if link.requests_max)
-        return min(
-            (max(0, link.requests_max - requests.count(link.subject, today)) for link in limited),
-            default=None,
-        )
+        left = (max(0, link.requests_max - requests.count(link.subject, today)) for link in limited)
+        return min(left, default=None)
 
     def require_in_force(self) -> None:
         """Raises: Refused: `agent_suspended`, `credential_ended`, `restore_unconfirmed`, `store_set_back`."""
@@ -124,12 +122,10 @@ def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
         run = form.run()
     except (ValueError, DecodeError, VerificationError) as exc:
         raise Refused("ticket_unverified", f"the tickets of the call do not verify: {exc}", 403) from exc
-    if any(
-        ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S
-        for ticket in tickets
-    ):
-        message = f"the ticket is for another call, or its time differs from the node's by more than {TICKET_AGE_S} s"
-        raise Refused("ticket_unverified", message, 403)
+    for ticket in tickets:
+        if ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S:
+            text = f"the ticket is for another call, or its time differs from the node's by more than {TICKET_AGE_S} s"
+            raise Refused("ticket_unverified", text, 403)
     if requests_of(core).get(run) is not None:
         raise Refused("ticket_used", "this call was made before")
     return agent

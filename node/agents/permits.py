@@ -82,7 +82,15 @@ class PermittedCall:
         return [_newest_lists(self.service.core, form, self.agent.realm) for form in steps]
 
     def _is_current(self, step: StepForm, intent: str) -> bool:
-        return _is_current(self.service.core, step, self.defaults(), bytes.fromhex(intent))
+        """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
+        core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
+        try:
+            parts = shares.drafted(core, with_lists(core, step), defaults)
+        except Refused:
+            return False
+        rows = {holder: holder.store.intent(own) for holder, own in together(core, intent_id)}
+        filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
+        return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
     async def _require_standing(self, decided: Permitted, *, may_have_waited: bool) -> None:
         """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
@@ -142,11 +150,7 @@ class PermittedCall:
             for earlier in openings
             if any(earlier.versions.get(name, ids) != ids for name, ids in request.versions.items())
         )
-        covering = (
-            earlier
-            for earlier in openings
-            if all(earlier.versions.get(k) == v for k, v in request.versions.items())
-        )
+        covering = (earlier for earlier in openings if request.versions.items() <= earlier.versions.items())
         return sorted(covering, key=lambda opening: len(opening.versions))
 
     def _has_reviews(self, request: AgentRequest) -> bool:
@@ -191,17 +195,6 @@ class PermittedCall:
                 return answer
             with trio.move_on_after(LOOK_S):
                 await self.service.changed(intent).wait()
-
-
-def _is_current(core: CoalitionCore, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
-    """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
-    try:
-        parts = shares.drafted(core, with_lists(core, step), defaults)
-    except Refused:
-        return False
-    rows = {holder: holder.store.intent(own) for holder, own in together(core, intent)}
-    filed = {holder: row.dedup for holder, row in rows.items() if row is not None}
-    return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
 
 def _newest_lists(core: CoalitionCore, step: StepForm, realm: str) -> list[Slot | None]:

@@ -28,14 +28,13 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
 from comity.node.facts.result_viewers import classes_to_look
-from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.work.keys import give
 from comity.node.views.request_data import data_of
-from comity.protocol.bodies.execution import Observation, ShareRelease
+from comity.protocol.bodies.execution import Actuation, Observation, ShareRelease
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import DecodeError, VerificationError
@@ -103,12 +102,8 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
     (person,) = core.holdings.get_all([record.header.authority], Credential)
     figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
-    note = "This is all that would leave."
-    return [
-        LookPart(
-            "rows", "The answer", [note, *figures.notes], list(figures.headings), rows, {"rows": len(rows)}
-        )
-    ]
+    notes = ["This is all that would leave.", *figures.notes]
+    return [LookPart("rows", "The answer", notes, list(figures.headings), rows, {"rows": len(rows)})]
 
 
 def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:
@@ -147,20 +142,17 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
     except (VerificationError, DecodeError) as exc:
         raise Refused("look_refused", f"the request does not verify: {exc}", 409) from exc
     credential = core.holdings.get(header.authority, Credential)
-    if not is_a(signed, Observation) or (signed.body.claim, header.outcome, len(header.subject)) != (
-        LOOKED,
-        "observed",
-        1,
-    ):
+    observes_one = header.outcome == "observed" and len(header.subject) == 1
+    if not is_a(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
         raise Refused("look_refused", "the record is not a request to look at one version", 409)
     version = held_version(core, header.subject[0])
     may_look = credential is not None and classes_to_look(core, version, credential)
     request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
     count = len(core.store.about(version.id, "observation", member=version.member, limit=STATEMENTS_MAX))
+    is_same_content = signed.body.shown == version.body.content.digest
     problems = {
         f"the rows are only shown to a person of {version.member} who may approve this result": not may_look,
-        "the request names other content than the version has": signed.body.shown
-        != version.body.content.digest,
+        "the request names other content than the version has": not is_same_content,
         f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
         "the request was used already: sign a new one": bool(core.store.holds([record.id])),
         f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
@@ -178,7 +170,7 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
 def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
     ((core, version),) = cleared.request.versions
     governance, body, state = governance_in(core), version.body, version.header.governance
-    results, stored = results_of(core, version), _stored(version)
+    results, stored = results_of(core, version), _stored(body)
     earlier = chain(
         (result.last_approved for result in results if result.last_approved is not None),
         (
@@ -195,10 +187,8 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
     terms = [
         term.parameters for term in (state.restrictions if state else ()) if term.code == "min_group_rows"
     ]
-    rules = (rule for bundle in governance.bundles if (rule := bundle.rule_for(body.asset)))
-    grouped_by = _columns_among(
-        stored, *(rule.rows_by for rule in rules), *(term.get("column") for term in terms)
-    )[:1]
+    rows_by = (rule.rows_by for rule in governance.rules_for(body.asset))
+    grouped_by = _columns_among(stored, *rows_by, *(term.get("column") for term in terms))[:1]
     several = (_columns_among(stored, *columns_of(term)) for term in terms if "columns" in term)
     grouped_by = max(several, key=len, default=list[str]()) or grouped_by
     indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
@@ -209,14 +199,14 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
     (person,) = core.holdings.get_all([credential], Credential)
     giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
     keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
-    old, person_column = _stored(before) if before is not None else None, next(iter(persons), "")
+    old, person_column = _stored(before.body) if before is not None else None, next(iter(persons), "")
     if before is not None:
         try:
             compared = clear(Request("check", core, [(core, before)]))
             keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
         except NotCleared:
             # Only its record is compared, and not its rows.
-            old = replace(_stored(before), media_type="")
+            old = replace(_stored(before.body), media_type="")
     return Look(
         body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
     )
@@ -224,18 +214,11 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
 
 def _columns_among(version: Stored, *names: object) -> list[str]:
     """Those of some columns that a version has, as it spells them."""
-    return [
-        column
-        for name in names
-        if name
-        for column in version.columns
-        if column.casefold() == str(name).casefold()
-    ]
+    wanted = (str(name).casefold() for name in names if name)
+    return [column for name in wanted for column in version.columns if column.casefold() == name]
 
 
-def _stored(version: VersionRecord) -> Stored:
-    content = version.body.content
-    columns = list(map(column_as_written, content.columns))
-    return Stored(
-        version.body.generation, content.digest.hex(), content.size, content.media_type, content.rows, columns
-    )
+def _stored(version: Actuation) -> Stored:
+    file = version.content
+    columns = list(map(column_as_written, file.columns))
+    return Stored(version.generation, file.digest.hex(), file.size, file.media_type, file.rows, columns)

@@ -182,13 +182,8 @@ class Runners:
         python = self._absolute(python) or sys.executable
         # A project reads its settings from the environment, and has to find this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
-        command = [
-            python,
-            "-P",
-            "-m",
-            POOL_PROGRAM if is_pool else PROGRAM,
-            msgspec.json.encode(settings).decode(),
-        ]
+        program = POOL_PROGRAM if is_pool else PROGRAM
+        command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
         return _Runner(Program(command, environment | {HOME_VARIABLE: str(self._home)}), settings)
 
     def _absolute(self, path: str) -> str:

@@ -112,9 +112,9 @@ class Table:
         """The table as the runner needs it to find types. Replaced columns are left out: their types change."""
         version = self.newest()[1]
         replacing = [term.parameters for term in permitted.obligations if term.code in REPLACEMENTS]
-        if version.body.content.size > DESCRIBED_BYTES_MAX or any(
-            "class" in options for options in replacing
-        ):
+        if version.body.content.size > DESCRIBED_BYTES_MAX:
+            return None
+        if any("class" in options for options in replacing):
             return None
         replaced = {name.casefold() for options in replacing for name in columns_of(options)}
         kept = [name for name in permitted.columns if name.casefold() not in replaced]

@@ -6,7 +6,7 @@ extract, these would count what was withheld.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -71,9 +71,9 @@ def needs(agent: Agent, answer: StepAnswer | ExplainAnswer, assets: Sequence[str
     reasons = [
         AgentReason(need.code, need.in_words(), _who_can_give(agent, need, assets)) for need in answer.needs
     ]
-    return reasons + (
-        [AgentReason("no_quorum", "the votes of members that are offline")] * (answer.outcome == "held")
-    )
+    if answer.outcome == "held":
+        reasons.append(AgentReason("no_quorum", "the votes of members that are offline"))
+    return reasons
 
 
 def _who_can_give(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
@@ -171,7 +171,7 @@ def lineage_of(agent: Agent, core: CoalitionCore, version: bytes) -> LineageAnsw
             by = row.get("requester", row["member"])
             facts = (state["purpose"], state["data_classes"], state["owners"])
             crossed = (source for crossing in row.get("crossings", ()) for source in crossing["actuations"])
-            inputs = _named((*row["inputs"], *crossed), names)
+            inputs = sorted({names[source] for source in (*row["inputs"], *crossed) if source in names})
             origins[name] = AgentOrigin(name, date_of(row["made_at"]), by, *facts, inputs)
     notes: list[str] = []
     if len(origins) > ASSETS_MAX or not lineage["complete"]:
@@ -234,13 +234,6 @@ def _columns_read(done: Done, tables: Sequence[Table]) -> list[AgentColumn]:
     shown: list[AgentColumn] = []
     for (name, kind), note in zip(done.columns, done.notes, strict=False):
         read = {source.casefold() for source in note.sources}
-        shown.append(
-            AgentColumn(
-                name, kind, sorted({c for column, labels in folded if column in read for c in labels})
-            )
-        )
+        inherited = {label for column, labels in folded if column in read for label in labels}
+        shown.append(AgentColumn(name, kind, sorted(inherited)))
     return shown
-
-
-def _named(ids: Iterable[str], names: dict[str, str]) -> list[str]:
-    return sorted({names[version] for version in ids if version in names})

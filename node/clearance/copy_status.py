@@ -65,13 +65,8 @@ def copy_causes(
         state, reason = _state_after(ending), reason_of(ending)
         ended = copy_ended(version.body, request.receiver, state, reason, is_result=bool(request.results))
         return [replace(ended, message=reason) if has_copy else ended]
-    first = (condition for condition in unmet if condition.remedy is unmet[0].remedy)
-    causes = (
-        replace(condition.cause, message=f"{condition.cause.message}; {condition.hint}")
-        if condition.hint
-        else condition.cause
-        for condition in first
-    )
+    hinted = ((condition.cause, condition.hint) for condition in unmet if condition.remedy is unmet[0].remedy)
+    causes = (replace(cause, message=f"{cause.message}; {hint}") if hint else cause for cause, hint in hinted)
     return list({cause.message: cause for cause in causes}.values())
 
 
@@ -106,8 +101,10 @@ def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
     lasts: dict[str, VersionRecord | None] = {}
     for version in islice(versions_in(core, head), WAITING_MAX):
         for to in recipients_waited_for(core.holdings, version):
-            if to not in lasts and (last := lasts.setdefault(to, last_copied(core, version, to))) is not None:
-                yield Result(last, to, "copied", ReleaseNeeds(), last_approved=last)
+            if to not in lasts:
+                last = lasts[to] = last_copied(core, version, to)
+                if last is not None:
+                    yield Result(last, to, "copied", ReleaseNeeds(), last_approved=last)
             if (last := lasts[to]) is None or last.body.generation < version.body.generation:
                 yield _uncopied(core, version, to, last)
         if lasts and all(last and last.body.generation >= version.body.generation for last in lasts.values()):

@@ -76,10 +76,8 @@ def nothing_is_adverse(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
     for core, intent, permit in request.permits:
         if is_spoken_against(core.holdings, intent, permit):
-            yield UnmetCondition(
-                TermForm("adverse_held", message="a record that came after the decision speaks against it"),
-                core,
-            )
+            text = "a record that came after the decision speaks against it"
+            yield UnmetCondition(TermForm("adverse_held", message=text), core)
 
 
 def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:

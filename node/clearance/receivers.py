@@ -98,9 +98,8 @@ def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, answer in request.versions:
         if not is_answer(answer.body.asset):
             continue
-        if reason := _why_not_for(core, answer, request.receiver) or why_outdated(
-            core, answer, request.receiver
-        ):
+        reason = _why_not_for(core, answer, request.receiver) or why_outdated(core, answer, request.receiver)
+        if reason:
             yield UnmetCondition(TermForm("copy_outdated", message=reason), None, answer.body.asset)
 
 

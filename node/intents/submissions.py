@@ -41,11 +41,8 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     try:
         record = decode_record(data)
         require_confirmed_author(core, record)
-        claim = (
-            getattr(decode_body(record), "claim", "")
-            if record.header.outcome in ("observed", "approved")
-            else ""
-        )
+        may_claim = record.header.outcome in ("observed", "approved")
+        claim = getattr(decode_body(record), "claim", "") if may_claim else ""
     except DecodeError as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
     kind = record.header.kind
@@ -146,11 +143,9 @@ def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
     named = [held for held in held_runs(core) if held.origin == ticket.body.run and not is_signed(core, held)]
     credential = core.holdings.get(ticket.authority, Credential)
     for held in named:
-        why = (
-            why_refused(core, held, credential)
-            if credential is not None
-            else "its credential is not known here"
-        )
+        why = "its credential is not known here"
+        if credential is not None:
+            why = why_refused(core, held, credential)
         if why:
             raise Refused("record_refused", f"run {held.run} would be refused with this ticket: {why}", 422)
     for held in named:

@@ -118,11 +118,6 @@ def next_move(
     return standing
 
 
-def _has_data(home: Home, answer: VersionRecord, stamp: str) -> bool:
-    kept = pool_files.figures_of(home, answer.id)
-    return kept is not None and kept.stamp == stamp
-
-
 def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecord) -> Standing | None:
     """The site counts by the time of its own records, because an asker can date a question back."""
     today, limit = start_of_day(core), offer.body.questions_per_day
@@ -147,7 +142,8 @@ def _job(
     before: VersionRecord | None,
 ) -> MakeAnswer:
     data, let_go = offers.data_behind(core, home, offer), False
-    if before is not None and _has_data(home, before, data.stamp):
+    kept = pool_files.figures_of(home, before.id) if before is not None else None
+    if before is not None and kept is not None and kept.stamp == data.stamp:
         let_go = is_let_go(core.holdings, governance_in(core), before, core.clock.now())
     return MakeAnswer(
         data=data,

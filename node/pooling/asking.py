@@ -69,13 +69,9 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     credential = credential_of(core, StepForm("", "", "", "", "", [], credential=form.credential), defaults)
     purpose, _ = common_purpose([core], form.purpose, defaults.purpose)
     require_purpose(core, purpose, credential.body)
-    terms, sites = (
-        terms_digest(tables_in_force(core.holdings)[form.table]),
-        sorted(set(form.sites or offering)),
-    )
-    body = Question(
-        NO_SALT, form.table, terms, form.sql, purpose, credential.id, tuple(sites), now + QUESTION_S_MAX
-    )
+    terms = terms_digest(tables_in_force(core.holdings)[form.table])
+    sites = tuple(sorted(set(form.sites or offering)))
+    body = Question(NO_SALT, form.table, terms, form.sql, purpose, credential.id, sites, now + QUESTION_S_MAX)
     earlier = questions(core, since=now + LEFT_S_MIN - QUESTION_S_MAX, asker=core.identity.member)
     question = next((asked for asked in earlier if _serves(asked.body, body)), None)
     try:

@@ -55,6 +55,7 @@ from comity.node.facts.salting import PermittedIntent, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.intents.deciding import filing, joint_decision
 from comity.node.intents.deciding.joint_decision import (
+    CoalitionAnswer,
     Place,
 )
 from comity.node.intents.deciding.second_intents import continued, note_second
@@ -113,9 +114,9 @@ def _require_member(core: CoalitionCore) -> None:
 
 def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
-    read = (
-        {} if form.outputs else {other: _governed_names(other, form) for other in core.coalitions.present()}
-    )
+    if form.outputs:
+        return step_answers.UNGOVERNED
+    read = {other: _governed_names(other, form) for other in core.coalitions.present()}
     first = next((other for other, names in read.items() if names), None)
     if first is None:
         return step_answers.UNGOVERNED
@@ -160,16 +161,11 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     Raises:
         Refused: this node has no such intent.
     """
-    tracked_intents = [
-        (holder, step_answers.tracked_intent(holder, intent_id))
-        for holder, intent_id in together(core, intent)
-    ]
-    with_assets = by_asset or len(tracked_intents) > 1
+    linked = [(holder, step_answers.tracked_intent(holder, own)) for holder, own in together(core, intent)]
+    with_assets = by_asset or len(linked) > 1
     decided = [
-        joint_decision.CoalitionAnswer(
-            holder, tracked, step_answers.answer(holder, tracked.intent.id, by_asset=with_assets)
-        )
-        for holder, tracked in tracked_intents
+        CoalitionAnswer(holder, tracked, step_answers.answer(holder, tracked.intent.id, by_asset=with_assets))
+        for holder, tracked in linked
     ]
     # One answer is its own meet.
     met = decided[0].answer if len(decided) == 1 else _apply_meet(decided, by_asset=by_asset)
@@ -177,7 +173,7 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     return _with_sealed(met, decided) if met.outcome in step_answers.PERMITTED else met
 
 
-def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.CoalitionAnswer]) -> StepAnswer:
+def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAnswer:
     """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
     for decision in decided:
@@ -192,7 +188,7 @@ def _with_sealed(met: StepAnswer, decided: Sequence[joint_decision.CoalitionAnsw
     )
 
 
-def _apply_meet(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
+def _apply_meet(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnswer:
     """The meet of several answers, after the records of each coalition were brought in line with it."""
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
@@ -205,7 +201,7 @@ def _apply_meet(decided: Sequence[joint_decision.CoalitionAnswer], *, by_asset: 
     return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
 
 
-def _inputs_verified(decided: Sequence[joint_decision.CoalitionAnswer]) -> list[str]:
+def _inputs_verified(decided: Sequence[CoalitionAnswer]) -> list[str]:
     """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
     named, crossed, outputs = set[str](), set[str](), set[str]()
     for decision in decided:
@@ -247,8 +243,6 @@ def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
     governance, observed = core.holdings.governance(), core.observed()
     names = {asset_id(core, entry.asset) for entry in form.inputs}
-    return sorted(
-        name
-        for name in names
-        if governance is not None and governance.governs(name) and not observed.covers(name)
-    )
+    if governance is None:
+        return []
+    return sorted(name for name in names if governance.governs(name) and not observed.covers(name))

@@ -46,7 +46,7 @@ from comity.node.facts.code import needs_told
 from comity.node.facts.evidence import foreseen
 from comity.node.facts.step_answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.undeclared_columns import with_ended
-from comity.node.intents.deciding.joint_decision import distinct, met_outputs
+from comity.node.intents.deciding.joint_decision import Place, distinct, met_outputs
 from comity.node.intents.drafting.column_notes import with_notes
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
@@ -213,7 +213,6 @@ def not_made(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
 def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceState:
     """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
     governance = case.governance
-    rules = [bundle.rule_for(asset) for bundle in governance.bundles]
     follows = governance.edition >= Edition.THIRD
     return GovernanceState(
         tier=GOVERNED_STEP_TIER,
@@ -221,7 +220,7 @@ def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceSt
         owners=(core.holdings.epoch.writer_of(asset) or core.identity.member,),
         purpose=case.intent.body.purpose,
         weight=ONE,
-        data_classes=tuple(sorted({rule.data_class for rule in rules if rule is not None})),
+        data_classes=tuple(sorted({rule.data_class for rule in governance.rules_for(asset)})),
         column_classes=packed(governance, given(governance, asset))[:TERMS_MAX] if follows else (),
         vouched=bool(governance.recognitions(case.ask.body.t)),
     )
@@ -257,8 +256,7 @@ def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) 
 
     The columns are those of the intent, and those that the policies list for the asset.
     """
-    rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
-    listed = [column for rule in rules if rule is not None for column in rule.columns]
+    listed = [column for rule in case.governance.rules_for(group.asset) for column in rule.columns]
     counting = [*filter(looks_like_count, group.columns), *(c.name for c in listed if classed_as_count(c))]
     compared = compared_columns(obligations)
     doubts = [count_doubt(term, counting, compared) for term in obligations]
@@ -375,9 +373,7 @@ def _joint_explanation(
     lifted = met_outputs(asked, [part.lifted[0] if part.lifted else part.outputs for part in answers])
     return replace(
         answers[0],
-        outcome=_outcome(
-            answers, outputs, is_whole=len(outputs) == len(frozenset[tuple[str, str]]().union(*asked))
-        ),
+        outcome=_outcome(answers, outputs, is_whole=len(outputs) == len(set[Place]().union(*asked))),
         outputs=outputs,
         causes=distinct(cause for part in answers for cause in part.causes),
         needs=distinct(need for part in answers for need in part.needs),
@@ -403,9 +399,6 @@ def _outcome(
     if "held" in outcomes and "refuse" not in outcomes:
         return "held"
     if outputs:
-        return (
-            "execute"
-            if is_whole and outcomes == {"execute"} and all(o.mode == "execute" for o in outputs)
-            else "restrict"
-        )
+        modes = {*outcomes, *(output.mode for output in outputs)}
+        return "execute" if is_whole and modes == {"execute"} else "restrict"
     return "defer" if "defer" in outcomes and "refuse" not in outcomes else "refuse"

@@ -66,7 +66,7 @@ def file_step(
     form: StepForm,
     chosen: ChosenDraft,
     known: bytes | None,
-    together_with: Sequence[bytes] = (),
+    together_with: Sequence[bytes],
 ) -> bytes:
     """File the draft of a step, unless the step resumes an intent. Returns the id of its intent.
 
@@ -82,11 +82,8 @@ def file_step(
         _let_begin(core, known, form.run)
         _renew_evidence(core, known, form.context)
         return known
-    crossed = (
-        {origin.hex(): list(slots) for origin, slots in form.crossed.items()}
-        if isinstance(form, Share)
-        else {}
-    )
+    origins = form.crossed.items() if isinstance(form, Share) else ()
+    crossed = {origin.hex(): list(slots) for origin, slots in origins}
     # Only the ticket is noted: evidence names its intent and is found by that.
     ticket = next((r.id for r in drafted.offered if r.header.kind == "launch_ticket"), b"")
     row = IntentRow(
@@ -113,9 +110,9 @@ def file_step(
 
 def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
     """Whether a voucher can be collected that the node does not hold yet."""
-    held = (
-        standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if drafted.vouchable else ()
-    )
+    if not drafted.vouchable:
+        return False
+    held = standing_vouchers(core.holdings, core.identity.member, core.clock.now())
     return bool(drafted.vouchable.difference(*(voucher.record.body.statement.entries for voucher in held)))
 
 
@@ -146,9 +143,10 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
             continue
         if _may_get_more(core, tracked.intent, tracked.permit):
             continue
-        if tracked.standing not in ENDED and not started_by_others(
-            core, tracked.permit, {form.run, *form.resumes}
-        ):
+        if tracked.standing in ENDED:
+            continue
+        permit, runs = tracked.permit, {form.run, *form.resumes}
+        if permit is None or not begun_by_others(core.holdings.under(permit.id), permit.id, runs):
             open_intent = open_intent or row.intent
     return open_intent
 
@@ -234,15 +232,8 @@ def may_begin(core: CoalitionCore, intent: bytes, run: str) -> bool:
     return any(row.intent == intent for row in core.store.of_run(run[:RUN_CHARS]))
 
 
-def started_by_others(
-    core: CoalitionCore, permit: VerifiedRecord[Permit] | None, runs: Collection[str]
-) -> bool:
-    """Whether the work under a permit was begun by a run that is not among `runs`."""
-    return permit is not None and begun_by_others(core.holdings.under(permit.id), permit.id, runs)
-
-
 def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[str]) -> bool:
-    """The same as `started_by_others`, by the records about a permit."""
+    """Whether the records about a permit show that a run which is not among `runs` has begun its work."""
     starts = (r.body for r in about if isinstance(r.body, Start))
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 

@@ -145,11 +145,8 @@ def _outcome(
     if not permitted:
         return "refuse"
     is_whole = all(part.asked <= permitted.keys() for part in decided)
-    return (
-        "execute"
-        if is_whole and all(output.mode == "execute" for output in permitted.values())
-        else "restrict"
-    )
+    is_unrestricted = all(output.mode == "execute" for output in permitted.values())
+    return "execute" if is_whole and is_unrestricted else "restrict"
 
 
 def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
@@ -218,6 +215,7 @@ def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
     is_all = all(part.all_columns and len(part.columns) in (0, len(columns)) for part in parts)
     withheld, digits = "".join(part.withheld_keys for part in parts), 2 * KEY_BYTES
     keys = {withheld[at : at + digits] for at in range(0, len(withheld), digits)}
+    exempt = (name for part in parts for name in part.exempt)
     return replace(
         parts[0],
         mode="execute" if is_all and all(part.mode == "execute" for part in parts) else "restrict",
@@ -225,12 +223,7 @@ def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
         all_columns=is_all,
         obligations=distinct(term for part in parts for term in part.obligations),
         withheld_keys="" if columns else "".join(sorted(keys)),
-        exempt=[
-            name
-            for output in parts
-            for name in output.exempt
-            if all(other.allowed([name]) for other in parts)
-        ],
+        exempt=[name for name in exempt if all(part.allowed([name]) for part in parts)],
         classed=distinct(keys for part in parts for keys in part.classed),
         ended={name: classes for part in parts for name, classes in part.ended.items()},
         copied=[name for output in parts for name in output.copied],

@@ -48,13 +48,10 @@ def with_notes(
         Refused: `form_invalid`, if a note names something that is not a class.
     """
     governance = core.holdings.governance()
-    if (
-        governance is None
-        or governance.edition < Edition.THIRD
-        or not (
-            copies or any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
-        )
-    ):
+    if governance is None or governance.edition < Edition.THIRD:
+        return classes
+    has_notes = any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
+    if not copies and not has_notes:
         return classes
     classed: set[bytes] = set()
     held = core.holdings.get_all({source for group in classes for source in group.inputs}, Actuation)
@@ -103,10 +100,8 @@ def with_copied_sources(
     for copy in copies:
         note = next((note for note in notes if note.name == copy.column), ColumnNoteForm(copy.column))
         # No class follows into a column that a policy lists with another class, so the note states the classes.
-        is_listed = any(
-            column_key(column_spelled(copy.column)) in keys
-            for keys in listing(governance, copy.asset).values()
-        )
+        key = column_key(column_spelled(copy.column))
+        is_listed = any(key in keys for keys in listing(governance, copy.asset).values())
         classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
         notes = [other for other in notes if other is not note]
         notes.append(ColumnNoteForm(copy.column, [*note.classes, *classes], [*note.sources, copy.source]))
@@ -124,9 +119,7 @@ def _names_read(
         for version in core.holdings.get_all({*output.inputs, *output.items[0].inputs}, Actuation):
             yield from version.body.content.columns
             assets.append(version.body.asset)
-        for rule in filter(
-            None, (bundle.rule_for(asset) for asset in assets for bundle in governance.bundles)
-        ):
+        for rule in (rule for asset in assets for rule in governance.rules_for(asset)):
             yield from (column.name for column in rule.classed() if not column.name.startswith(WILDCARD))
         for index in set(output.parents) - reached:
             yield from (note.name for note in earlier[index].column_notes)
@@ -171,12 +164,9 @@ def _notes(
         known = (copy for copy in whole if REPLACED in copy.classes or column_spelled(copy.source) in kept)
         copy_of = sorted({column_spelled(copy.source) for copy in known})
         if classes or kept or copy_of:
+            fields = {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}
             try:
-                notes.append(
-                    msgspec.convert(
-                        {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}, ColumnNote
-                    )
-                )
+                notes.append(msgspec.convert(fields, ColumnNote))
             except msgspec.ValidationError as exc:
                 message = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
                 hint = "write a class in lower-case letters, digits and _, as in personal"

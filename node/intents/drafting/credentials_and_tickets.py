@@ -7,7 +7,6 @@ for each.
 from __future__ import annotations
 
 import base64
-import binascii
 import contextlib
 from dataclasses import dataclass, replace
 from typing import Final
@@ -55,12 +54,10 @@ def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
     named = None
     with contextlib.suppress(Refused):
         named = id_in_form(credential, "credential") if credential else _signed_under(core, ticket)
-    record = (
-        core.coalitions.holder(named, core).holdings.get(named, Credential) if named is not None else None
-    )
-    if record is None:
+    if named is None:
         return usual_realm(core)
-    return realm_under(record.body)
+    record = core.coalitions.holder(named, core).holdings.get(named, Credential)
+    return usual_realm(core) if record is None else realm_under(record.body)
 
 
 def _tickets(text: str) -> list[SignedRecord]:
@@ -69,7 +66,7 @@ def _tickets(text: str) -> list[SignedRecord]:
         if len(data) > RECORD_BYTES_MAX:
             raise DecodeError("too long")
         return tickets_in(data)
-    except (binascii.Error, ValueError, DecodeError) as exc:
+    except (ValueError, DecodeError) as exc:
         raise Refused("ticket_unreadable", f"the launch ticket is not a record: {exc}", 422) from exc
 
 

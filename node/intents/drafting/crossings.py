@@ -181,12 +181,8 @@ class _StepCrossings:
     def foresee(self, shares: Mapping[CoalitionCore, Share], defaults: Defaults) -> bool:
         """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
         outputs = self._step.outputs
-        crossing = {
-            n
-            for child in outputs.values()
-            for n in child.parents
-            if not child.deciders <= outputs[n].deciders
-        }
+        edges = ((child, parent) for child in outputs.values() for parent in child.parents)
+        crossing = {parent for child, parent in edges if not child.deciders <= outputs[parent].deciders}
         by_asset: dict[str, list[_Batch]] = {}
         for core, share in shares.items():
             if any(core in outputs[name].deciders for name in crossing):
@@ -210,10 +206,8 @@ def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
 
 def _joined(alike: list[_Batch]) -> Iterator[_Batch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
-    alike, most = (
-        sorted(alike, key=lambda batch: batch.slots),
-        VOUCHED_MAX if alike[0].vouched else len(alike),
-    )
+    most = VOUCHED_MAX if alike[0].vouched else len(alike)
+    alike = sorted(alike, key=lambda batch: batch.slots)
     for portion in (alike[at : at + most] for at in range(0, len(alike), most)):
         versions = tuple(sorted(i for batch in portion for i in batch.versions))
         yield replace(portion[0], slots=tuple(batch.slots[0] for batch in portion), versions=versions)
@@ -226,17 +220,13 @@ def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[Coalit
     for core, state in version.states().items():
         record = version.records[core]
         relied, _ = lineage_of((record.id,), core.holdings.get)
-        spoken = (
-            against(core.holdings, record, core.clock.now())
-            if core.holdings.adverse_about({record.id})
-            else None
-        )
-        classed = inherited(governance_in(core), [Input(record, state)], relied)
+        is_contested = bool(core.holdings.adverse_about({record.id}))
+        spoken = against(core.holdings, record, core.clock.now()) if is_contested else None
+        governance, source = governance_in(core), Input(record, state)
+        classed = inherited(governance, [source], relied)
         data = _Batch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
         if core is lower:
-            vouched = Vouched(
-                core.coalition, stated(core.holdings, governance_in(core), Input(record, state))
-            )
+            vouched = Vouched(core.coalition, stated(core.holdings, governance, source))
             # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
             named = _translated(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
@@ -257,7 +247,7 @@ def _examiner(core: CoalitionCore) -> VoucherChecker:
 def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Batch]) -> Iterator[bytes]:
     """The entries of the crossings that this node would vouch for. The core keeps the reasons of the others."""
     for batch in data:
-        for lower in core.coalitions.beside(core) if batch.vouched is not None else ():
+        for lower in core.coalitions.beside(core):
             if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
                 crossing = ToVouch(batch.versions, batch.vouched.state, asset, purpose)
                 if (objection := _examiner(lower).objection(crossing, core.coalition)) is None:
@@ -390,10 +380,8 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> 
     """Check that data which a recognised coalition seals enter only an asset that is sealed here, too."""
     below = {lower.coalition: lower for lower in carried_from(core)}
     for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
-        lower, inherited_from = (
-            below[vouched.coalition],
-            None if governance_in(core).governs(asset) else batch.state,
-        )
+        lower = below[vouched.coalition]
+        inherited_from = None if governance_in(core).governs(asset) else batch.state
         if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
             raise Refused(
                 "crossing_not_possible",
@@ -405,9 +393,9 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> 
 
 def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data: Sequence[_Batch]) -> None:
     """Check that the owners behind a stand-in have agreed to a further crossing, by their coalition's vouchers."""
-    for batch in (
-        batch for batch in data if owner in batch.state.owners and not stands_for(owner, core.coalition)
-    ):
+    for batch in data:
+        if owner not in batch.state.owners or stands_for(owner, core.coalition):
+            continue
         held: dict[CoalitionCore, list[bytes]] = {}
         versions = [version for slot in batch.slots for version in core.coalitions.versions_in(slot)]
         for holder, record in versions:

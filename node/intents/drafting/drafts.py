@@ -122,9 +122,7 @@ def is_governed(core: CoalitionCore, form: StepForm) -> bool:
     outputs = assets_made(core, form).values()
     if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in outputs):
         return True
-    return any(
-        governance.governs(name) for name in [*outputs, *(asset_id(core, i.asset) for i in form.inputs)]
-    )
+    return any(map(governance.governs, [*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)]))
 
 
 def require_open(core: CoalitionCore, form: StepForm) -> None:
@@ -157,10 +155,7 @@ def is_observed(core: CoalitionCore, form: StepForm) -> bool:
 
 
 def versions_read(
-    core: CoalitionCore,
-    slots: Iterable[tuple[str, str]],
-    realm: str = PRODUCTION,
-    kept: frozenset[str] | None = None,
+    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None
 ) -> tuple[set[bytes], list[tuple[str, str]]]:
     """The newest promoted actuations of `slots` (asset, partition) that a realm can see, and the missing slots.
 
@@ -185,10 +180,8 @@ def versions_read(
             by_asset.setdefault(asset, set()).add(heads[0].actuation)
         elif governance is None or governance.governs(asset):
             missing.append((asset, partition))
-    return {version for versions in by_asset.values() for version in versions}, [
-        *outdated,
-        *((asset, partition) for asset, partition in missing if not partition or asset not in by_asset),
-    ]
+    missing = [(asset, partition) for asset, partition in missing if not partition or asset not in by_asset]
+    return set[bytes]().union(*by_asset.values()), outdated + missing
 
 
 def missing_inputs(
@@ -322,7 +315,7 @@ def sources_of(core: CoalitionCore, form: StepForm) -> dict[str, bytes]:
 def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
-    origins = _origins(core, form, inputs)
+    origins, all_inputs = _origins(core, form, inputs), _Origins(inputs, frozenset())
     crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
     sources = sources_of(core, form)
     groups: dict[_ClassKey, list[str]] = {}
@@ -334,25 +327,24 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
     items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
     try:
         slots = _parents_first(sorted(groups), origins)
-        return tuple(
-            ItemClass(
-                asset=slot[0],
+        classes: list[ItemClass] = []
+        for slot in slots:
+            asset, columns, media_type, reversible, external_effect = slot
+            origin = origins.get(asset, all_inputs)
+            group = ItemClass(
+                asset=asset,
                 items=items[slot],
-                columns=slot[1],
-                inputs=origins[slot[0]].inputs if slot[0] in origins else inputs,
-                media_type=slot[2],
-                reversible=slot[3],
-                external_effect=slot[4],
-                crossings=crossings.get(slot[0], ()),
-                source=sources.get(slot[0]),
-                parents=tuple(
-                    i
-                    for i, other in enumerate(slots)
-                    if slot[0] in origins and other[0] in origins[slot[0]].parents
-                ),
+                columns=columns,
+                inputs=origin.inputs,
+                media_type=media_type,
+                reversible=reversible,
+                external_effect=external_effect,
+                crossings=crossings.get(asset, ()),
+                source=sources.get(asset),
+                parents=tuple(i for i, other in enumerate(slots) if other[0] in origin.parents),
             )
-            for slot in slots
-        )
+            classes.append(group)
+        return tuple(classes)
     except ValueError as exc:
         raise Refused("intent_unwritable", misfit(exc), 422) from exc
 

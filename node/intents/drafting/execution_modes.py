@@ -25,7 +25,6 @@ from comity.node.intents.drafting.credentials_and_tickets import Defaults, defau
 from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.terms import need_form
-from comity.node.store.rows import IntentRow
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Mode, union
 from comity.protocol.deciding.execution_modes import Way, least_harmful_first, way_in
@@ -73,18 +72,15 @@ def draft_least_harmful(
         return ChosenDraft(draft(core, form, defaults), "staged")
     drafts, lacking = _drafts(core, form, defaults, ways)
     for way, drafted in drafts.items():
-        asked = _asked_for(core, drafted, form)
-        if asked is not None:
-            return ChosenDraft(drafted, way, tuple(decode_state(asked.state).ways))
+        for row in core.store.intents(dedup=drafted.dedup):
+            if row.run == run_of(form) and row.step == form.step:
+                return ChosenDraft(drafted, way, tuple(decode_state(row.state).ways))
     granted = foreseen(core, form.context, tier)
     outcomes: dict[Way, WayTried] = {
         way: lacking[way] if way in lacking else _try_way(core, way, drafts[way], granted) for way in ways
     }
     chosen = _choice(tuple(drafts), outcomes)
-    tried = tuple(
-        WayTried(way, trial.outcome, chosen=way == chosen, causes=trial.causes, needs=trial.needs)
-        for way, trial in outcomes.items()
-    )
+    tried = tuple(replace(trial, chosen=way == chosen) for way, trial in outcomes.items())
     return ChosenDraft(drafts[chosen], chosen, tried)
 
 
@@ -103,13 +99,15 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
         raise Refused(
             "way_not_possible", f"the policies of {names} name no common execution mode for the purpose", 409
         )
+    if len(ways) == 1:
+        return ways[0]
     (first, form), *_ = shares.items()
-    for row in first.store.intents(run=run_of(form), step=form.step, limit=1) if len(ways) > 1 else ():
+    for row in first.store.intents(run=run_of(form), step=form.step, limit=1):
         asked = first.holdings.get(row.intent, Intent)
         if asked is not None and way_in(asked.header.realm) in ways:
             return way_in(asked.header.realm)
     outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}
-    for core, share in shares.items() if len(ways) > 1 else ():
+    for core, share in shares.items():
         drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
         granted = foreseen(core, share.context)
         for way in ways:
@@ -162,10 +160,8 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     serving = {way for way in named[0] if all(way in allowed for allowed in named)}
     # A step with an external effect has it in every way: a dry run would send the message, too.
     able = all(output.isolates and not output.external_effect for output in form.outputs)
-    whole = (
-        frozenset[Way]() if all(output.samples for output in form.outputs) else frozenset[Way](("sampled",))
-    )
-    ways = least_harmful_first(way for way in serving - whole if able or way == "staged")
+    unfit = () if all(output.samples for output in form.outputs) else ("sampled",)
+    ways = least_harmful_first(way for way in serving.difference(unfit) if able or way == "staged")
     if not ways:
         served = ", ".join(sorted(serving)) or "no execution mode that all policies name"
         raise Refused(
@@ -177,12 +173,6 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
             "sample",
         )
     return ways
-
-
-def _asked_for(core: CoalitionCore, drafted: Draft, form: StepForm) -> IntentRow | None:
-    run = run_of(form)
-    rows = core.store.intents(dedup=drafted.dedup)
-    return next((row for row in rows if row.run == run and row.step == form.step), None)
 
 
 def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:

@@ -11,6 +11,7 @@ from comity.attestation.policy.obligation_lint import obligations_of
 from comity.attestation.policy.rules import ParsedRule
 from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.clearance.request import HeldVersion
 from comity.node.client.forms import InputForm, StepForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
@@ -30,7 +31,6 @@ from comity.protocol.deciding.value_obligations import LISTS, PERIOD
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.encoding import decode, encode
-from comity.protocol.writing.verified import VerifiedRecord
 
 
 def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
@@ -56,13 +56,12 @@ def _lists_by_output(core: CoalitionCore, form: StepForm) -> dict[str, list[str]
     policies = (policy for holder in core.coalitions.with_copy(core) for policy in holder.policies)
     bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
     assets = assets_made(core, form).values() if bundles else ()
-    return {
-        asset: sorted({name for bundle in bundles for name in _lists_of(bundle, asset)}) for asset in assets
-    }
+    return {asset: _lists_of(bundles, asset) for asset in assets}
 
 
-def _lists_of(bundle: CompiledPolicy, asset: str) -> set[str]:
-    return {str(term.parameters["list"]) for term in list_obligations(bundle, asset)}
+def _lists_of(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
+    terms = (term for bundle in bundles for term in list_obligations(bundle, asset))
+    return sorted({str(term.parameters["list"]) for term in terms})
 
 
 def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
@@ -85,11 +84,9 @@ def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]
     return lists
 
 
-def list_read(
-    core: CoalitionCore, intent: bytes, name: str
-) -> tuple[CoalitionCore, VerifiedRecord[Actuation]] | None:
+def list_read(core: CoalitionCore, intent: bytes, name: str) -> HeldVersion | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, by_partition = asset_id(core, name), dict[str, tuple[CoalitionCore, VerifiedRecord[Actuation]]]()
+    asset, by_partition = asset_id(core, name), dict[str, HeldVersion]()
     for holder, intent_id in together(core, intent):
         asked = holder.holdings.get(intent_id, Intent)
         for version in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
@@ -131,9 +128,6 @@ def require_lists_of_step(
     slots = ((asset_id(core, version.asset), version.partition) for version in form.inputs)
     versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
     applied = applied_to(core, (twin for version in versions if version for twin in version.records.values()))
-    lists, outputs = (
-        lists_named(core, (*applied, *obligations)),
-        {asset_id(core, o.asset) for o in form.outputs},
-    )
+    lists, outputs = lists_named(core, (*applied, *obligations)), set(assets_made(core, form).values())
     # The step that makes a list again may read a table to which the list was applied.
     require_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

@@ -68,9 +68,9 @@ def shares_in_one_way(
         return {}
     cores = list(core.coalitions)
     forms = shares(cores, form, defaults)
-    way = way_for_all(forms, defaults) if len(forms) > 1 else None
-    if way is None:
+    if len(forms) <= 1:
         return forms
+    way = way_for_all(forms, defaults)
     if realm := realm_of(way):
         forms = shares(cores, form, defaults, realm)
     return {

@@ -36,7 +36,7 @@ from comity.node.facts.audit_mode_outcomes import (
 from comity.node.facts.causes_shown import causes_by_mode
 from comity.node.intents.deciding.explanations import not_made, reach_of, row_counts, supposed_case
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
-from comity.node.intents.drafting.drafts import input_hint, is_governed
+from comity.node.intents.drafting.drafts import assets_made, input_hint, is_governed
 from comity.node.intents.runs.launches import WAITING
 from comity.node.messages.sentences import with_counting
 from comity.node.messages.terms import cause_form, need_form, obligation_form
@@ -132,11 +132,10 @@ class AuditModeCounter:
 
 def note_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactColumns:
     """Add columns whose values look personal to the observations of an asset. Its next run begins without them."""
+    if not form.asset.isprintable():
+        return form
     for coalition in core.coalitions.present():
-        rows = (
-            coalition.store.observations(asset_id(coalition, form.asset)) if form.asset.isprintable() else []
-        )
-        for row in rows:
+        for row in coalition.store.observations(asset_id(coalition, form.asset)):
             seen = seen_in(row)
             contacts = dict(islice({**seen.contacts, **form.columns}.items(), COLUMNS_KEPT_MAX))
             state = msgspec.json.encode(msgspec.structs.replace(seen, contacts=contacts))
@@ -166,8 +165,7 @@ def _note_time(core: CoalitionCore, now: int) -> None:
 
 def _made_by(core: CoalitionCore, form: StepForm) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
-    names = {asset_id(core, output.asset) for output in form.outputs}
-    return sorted(name for name in names if len(name) <= NAME_BYTES_MAX)
+    return sorted({name for name in assets_made(core, form).values() if len(name) <= NAME_BYTES_MAX})
 
 
 def _reasons_by_asset(
@@ -289,13 +287,11 @@ def _judged(
 
 def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:
     """The columns of an output that would be written and have no class. None if it is refused or deferred."""
-    rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
-    listed = {column.name for rule in rules if rule is not None for column in rule.columns}
+    listed = {column.name for rule in case.governance.rules_for(group.asset) for column in rule.columns}
     kept = columns_within(judged.outcome.extent, group.columns)
     labels = labels_of(case.governance, judged.state.column_classes, kept)
-    return [column_as_written(name) for name in labels if not labels[name] and name not in listed][
-        :COLUMNS_KEPT_MAX
-    ]
+    unclassed = [column_as_written(name) for name in labels if not labels[name] and name not in listed]
+    return unclassed[:COLUMNS_KEPT_MAX]
 
 
 def _reasons(core: CoalitionCore, case: Case, group: ItemClass, class_outcome: Outcome) -> Iterator[Seen]:

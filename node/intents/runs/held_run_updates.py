@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -42,9 +42,6 @@ from comity.node.store.rows import RunRow
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
-
-if TYPE_CHECKING:
-    pass
 
 HEARD_EVERY_S: Final = 3_600
 """The least time between two notes in the store that a queue has asked for a run. The queue asks every second."""
@@ -185,11 +182,9 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     withdrawn: list[bytes] = []
     for tracked in () if core.is_set_back else core.requester.under_way():
         intent = tracked.intent
-        if (
-            tracked.standing not in UNDECIDED
-            or intent.header.at > before
-            or together(core, intent.id)[0][1].hex() in waited_for
-        ):
+        if tracked.standing not in UNDECIDED or intent.header.at > before:
+            continue
+        if together(core, intent.id)[0][1].hex() in waited_for:
             continue
         if is_overtaken(core, intent):
             withdraw(core, intent.id)
@@ -249,11 +244,9 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
     }
     if any(WITHDRAWN in reply.causes for reply in steps.values()):
         return RunStanding(run, "withdrawn", steps)
-    if any(
-        _has_new_input(core, step) or _is_overtaken(core, step) or _is_observed(core, step)
-        for step in held.steps
-    ):
-        return RunStanding(run, "ready", steps)
+    for step in held.steps:
+        if _has_new_input(core, step) or _is_overtaken(core, step) or _is_observed(core, step):
+            return RunStanding(run, "ready", steps)
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
 
@@ -273,11 +266,7 @@ def at_launch(core: CoalitionCore, answer: StepAnswer, *, has_device: bool) -> S
 
 def _is_lost(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
-    lost = (
-        holder.store.intent(own)
-        for holder, own in _linked(core, step)
-        if holder.requester.tracked(own) is None
-    )
+    lost = (holder.store.intent(own) for holder, own in _untracked(core, step))
     return any(row is None or row.status != "withdrawn" for row in lost)
 
 
@@ -285,10 +274,14 @@ def _linked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, by
     return together(core, bytes.fromhex(step.intent)) if step.intent else []
 
 
+def _untracked(core: CoalitionCore, step: HeldStep) -> list[tuple[CoalitionCore, bytes]]:
+    return [(holder, own) for holder, own in _linked(core, step) if holder.requester.tracked(own) is None]
+
+
 def _answer_to(core: CoalitionCore, step: HeldStep) -> StepAnswer:
     if not step.intent:
         return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
-    if any(holder.requester.tracked(own) is None for holder, own in _linked(core, step)):
+    if _untracked(core, step):
         # It was withdrawn in a process before this one.
         return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
     return answer(core, bytes.fromhex(step.intent))
@@ -328,11 +321,9 @@ def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:
     for coalition, own in together(core, bytes.fromhex(intent)):
         newer = coalition.holdings.get(own, Intent)
         for row in coalition.store.intents(run=run, step=form.step):
-            old = (
-                coalition.holdings.get(row.intent, Intent)
-                if row.intent != own and row.status in UNDECIDED
-                else None
-            )
+            if row.intent == own or row.status not in UNDECIDED:
+                continue
+            old = coalition.holdings.get(row.intent, Intent)
             if old is not None and newer is not None and is_same_work(old, newer, by_generation=False):
                 older.add(together(coalition, old.id)[0][1].hex())
     withdraw_unwanted(core, frozenset((run,)), frozenset(older))

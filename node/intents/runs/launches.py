@@ -8,7 +8,7 @@ output is made. Such a step is explained, so that a run that cannot succeed does
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -117,12 +117,10 @@ def require_bounds(form: LaunchForm) -> None:
     Raises:
         Refused: `form_invalid`.
     """
-    for name, listed, most in (
-        ("steps", form.steps, LAUNCHED_STEPS_MAX),
-        ("later", form.later, LAUNCHED_LATER_MAX),
-    ):
-        if len(listed) > most:
-            raise Refused("form_invalid", f"{name}: at most {most}", 422)
+    if len(form.steps) > LAUNCHED_STEPS_MAX:
+        raise Refused("form_invalid", f"steps: at most {LAUNCHED_STEPS_MAX}", 422)
+    if len(form.later) > LAUNCHED_LATER_MAX:
+        raise Refused("form_invalid", f"later: at most {LAUNCHED_LATER_MAX}", 422)
     for unit in (*form.steps, *form.later):
         if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
             raise Refused("form_invalid", f"{unit.step[:64]}: at most {ITEMS_MAX} outputs and inputs", 422)
@@ -158,9 +156,7 @@ def submit_unit(
 ) -> StepAnswer:
     """File the intent of one step of a launch. If that is refused, the answer says why."""
     asked = step_form(form, unit)
-
-    def answered() -> StepAnswer:
-        nonlocal asked
+    try:
         if asked.context is not None and any(has_device(other, asked.context) for other in core.coalitions):
             # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
             everybody = frozenset(name for other in core.coalitions for name in other.holdings.epoch.members)
@@ -180,8 +176,11 @@ def submit_unit(
             message="an equal step was refused before; it is asked for again later, or when its evidence changes",
         )
         return replace(refusal, causes=[*refusal.causes, term])
-
-    return _as_answer(answered)
+    except Refused as exc:
+        term = _term(exc)
+        if exc.code in WAITING:
+            return StepAnswer(intent="", outcome="defer", causes=[term], needs=[term])
+        return StepAnswer(intent="", outcome="refuse", causes=[term])
 
 
 def note_refusals(
@@ -211,9 +210,7 @@ def explain_unit(
             return ExplainAnswer(outcome="ungoverned")
         return explain_step(core, asked, defaults, reachable)
     except Refused as exc:
-        return ExplainAnswer(
-            outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)], needs=[]
-        )
+        return ExplainAnswer(outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)])
 
 
 def standing_of(core: CoalitionCore, run: str) -> RunStanding:
@@ -230,17 +227,6 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding:
         return RunStanding(run, "unknown")
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
-
-
-def _as_answer(answered: Callable[[], StepAnswer]) -> StepAnswer:
-    """The answer to a step. If the step could not become an intent, the answer says why."""
-    try:
-        return answered()
-    except Refused as exc:
-        term = _term(exc)
-        if exc.code in WAITING:
-            return StepAnswer(intent="", outcome="defer", causes=[term], needs=[term])
-        return StepAnswer(intent="", outcome="refuse", causes=[term])
 
 
 def _term(exc: Refused) -> TermForm:

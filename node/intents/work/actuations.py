@@ -41,10 +41,11 @@ from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_output
 from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import LinkedIntents, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
+from comity.node.intents.work.verifications import verification_of
 from comity.node.messages.terms import cause_of
 from comity.node.messages.validation_errors import misfit
 from comity.node.store.rows import Withheld
-from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start
 from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.deciding.editions import Edition, excess
 from comity.protocol.deciding.execution_modes import way_in
@@ -217,18 +218,15 @@ def record_twins(core: CoalitionCore, forms: Sequence[ActuationForm]) -> None:
         Refused: `start_unknown`, or the content is not permitted.
     """
     with core.store.batch(durable=True):
-        _promote(core, [_Candidate(form, *_work_of(core, form)) for form in forms])
+        _promote(core, [_Candidate(form, _work_of(core, form)) for form in forms])
 
 
 @dataclass(frozen=True, slots=True)
 class _Candidate:
-    """A version to record, with the fields of its `_Work`. `recorded` is its record from an earlier, equal request."""
+    """A version to record. `recorded` is its record from an earlier, equal request."""
 
     form: ActuationForm
-    asset: str
-    started: VerifiedRecord[Start]
-    permit: VerifiedRecord[Permit]
-    intent: VerifiedRecord[Intent]
+    work: _Work
     recorded: VerifiedRecord[Actuation] | None = None
 
 
@@ -276,7 +274,7 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
             if candidates:
                 break
             raise
-        candidates.append(_Candidate(form, *work, recorded))
+        candidates.append(_Candidate(form, work, recorded))
         filled.add(form.partition)
     return candidates
 
@@ -320,8 +318,8 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
         raise Refused("actuation_unwritable", misfit(rejected[0][1]), 422)
     core.store.save_withheld(
         Withheld(
-            intent=candidate.intent.id,
-            asset=candidate.asset,
+            intent=candidate.work.intent.id,
+            asset=candidate.work.asset,
             obligation=entry.obligation,
             column=entry.column,
             rows=entry.rows,
@@ -339,9 +337,9 @@ def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[Actu
 
 
 def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
-    classes = permitted_classes(candidate.intent.body, candidate.permit.body.claims)
-    outputs = (output for output in classes if output.group.asset == candidate.asset)
-    inputs = inputs_permitted(core, candidate.intent, outputs)
+    asset, _, permit, intent = candidate.work
+    classes = permitted_classes(intent.body, permit.body.claims)
+    inputs = inputs_permitted(core, intent, (output for output in classes if output.group.asset == asset))
     return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
 
 
@@ -397,13 +395,12 @@ def _discard_records(
     Raises:
         Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
     """
-    asset, started, permit, intent = _work_of(core, form)
+    asset, started, permit, _ = work = _work_of(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
         raise Refused("permit_used", "something was written under this permit already")
     if repeats:
         for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
-            is_same = version.body.start == started.id and _is_same_version(form, version.body)
-            if not is_same:
+            if version.body.start != started.id or not _is_same_version(form, version.body):
                 continue
             if verdicts := verdicts_on(core, version):
                 return version.record, verdicts[0].record
@@ -418,20 +415,12 @@ def _discard_records(
         form.rows,
         salted=salted,
     )
-    staged = _sign_actuation(core, _Candidate(content, asset, started, permit, intent), "staged")
+    staged = _sign_actuation(core, _Candidate(content, work), "staged")
     checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
     try:
-        verification = core.identity.author.write(
-            "verification",
-            Verification(salt=NO_SALT, checks=checks),
-            core.clock.now(),
-            subject=(staged.id,),
-            outcome="passed" if form.passed else "failed",
-            realm=staged.header.realm,
-        )
+        return staged, verification_of(core, staged, checks, "passed" if form.passed else "failed")
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("actuation_unwritable", misfit(exc), 422) from exc
-    return staged, verification
 
 
 def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
@@ -458,7 +447,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
             malformed. Only if promoted: `column_not_permitted`, `output_unsigned` (the attested process has not
             signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
     """
-    form, asset, permit, intent = candidate.form, candidate.asset, candidate.permit, candidate.intent
+    form, (asset, started, permit, intent) = candidate.form, candidate.work
     permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
     if permitted is None:
         raise Refused("not_permitted", f"the permit says nothing of {asset} {form.partition}".rstrip())
@@ -467,10 +456,10 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         salt=NO_SALT,
         intent=intent.id,
         permit=permit.id,
-        start=candidate.started.id,
+        start=started.id,
         asset=asset,
         generation=slot.generation,
-        attempt=candidate.started.body.attempt,
+        attempt=started.body.attempt,
         content=Content(
             digest=id_in_form(form.digest, "digest"),
             size=form.size,
@@ -498,7 +487,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         message = f"{exceeded.count} {exceeded.what} where the coalition's engines read {exceeded.most}"
         raise Refused("actuation_unwritable", message, 422)
     try:
-        record = core.identity.author.write(
+        return core.identity.author.write(
             "actuation",
             body,
             core.clock.now(),
@@ -509,7 +498,6 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         )
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
-    return record
 
 
 def _require_classes_kept(
@@ -523,8 +511,7 @@ def _require_classes_kept(
     governance = core.holdings.governance()
     if before is None or before.header.governance is None or governance is None:
         return
-    rules = filter(None, (bundle.rule_for(body.asset) for bundle in governance.bundles))
-    listed = {column_key(column.name) for rule in rules for column in rule.columns}
+    listed = {column_key(column.name) for rule in governance.rules_for(body.asset) for column in rule.columns}
     names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
     new_labels = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
     old_labels = labels_of(governance, before.header.governance.column_classes, names, of=body.asset)

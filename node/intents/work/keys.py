@@ -287,11 +287,8 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
     in_force = _clear_or_renew(Request("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
-        classes = [
-            output
-            for output in permitted_classes(intent.body, permit.body.claims)
-            if output.group.asset in outputs
-        ]
+        permitted = permitted_classes(intent.body, permit.body.claims)
+        classes = [output for output in permitted if output.group.asset in outputs]
         require_attested(classes, form.recipient)
         by_writer: defaultdict[tuple[CoalitionCore, str], list[VersionRecord]] = defaultdict(list)
         for origin, version in inputs_permitted(coalition, intent, classes):
@@ -322,10 +319,8 @@ def _key_requests(
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
     body, holdings, recipient = permit.body, core.holdings, form.recipient
     relied = (record_id for ask in holdings.get_all([body.ask], Ask) for record_id in ask.body.relied)
-    lookups = (
-        holdings.get(record_id) for record_id in (permit.id, body.intent, body.ask, *body.votes, *relied)
-    )
-    decision = [record for record in lookups if record]
+    ids = (permit.id, body.intent, body.ask, *body.votes, *relied)
+    decision = [record for record in map(holdings.get, ids) if record]
     signers = (record.authority for record in decision if record.authority)
     chains = (record for signer in signers for record in authorities(holdings, signer))
     by_id = {record.id: record.record for record in (*chains, *decision)}

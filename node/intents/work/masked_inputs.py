@@ -132,15 +132,12 @@ class StepValues:
         """Whether the lineage has to be read. Most projects replace no values."""
         terms = (term for obligations in self._terms.values() for term in obligations)
         read = (version for output in self._outputs.values() for _, version in output.read.values())
+        bundles = (bundle for coalition in self._core.coalitions for bundle in coalition.policies)
         return (
             self._is_agent_step
             or any(term.code in VALUE_OBLIGATIONS for term in terms)
             or any(version.body.pseudonym_keys for version in read)
-            or any(
-                PSEUDONYM in bundle.policy.rules
-                for coalition in self._core.coalitions
-                for bundle in coalition.policies
-            )
+            or any(PSEUDONYM in bundle.policy.rules for bundle in bundles)
         )
 
     def _inputs_of(self, asset: str) -> list[Input]:
@@ -285,12 +282,7 @@ class StepValues:
         )
         conditions |= {(f"{WITHOUT_FLAGGED} ", name.casefold()) for name in flags}
         classed = listing(governance_in(core), version.body.asset)
-        keys = {
-            key
-            for label, column_keys in classed.items()
-            if f"class={label[0]}" == column
-            for key in column_keys
-        }
+        keys = {key for label in classed if f"class={label[0]}" == column for key in classed[label]}
         applied = {
             with_generation.strip()
             for with_generation, name in conditions

@@ -82,10 +82,6 @@ def columns_in(spelled: Iterable[str]) -> frozenset[str]:
     return frozenset(column_as_written(name).casefold() for name in spelled)
 
 
-def restrictions_of(version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
-    return version.header.governance.restrictions if version.header.governance is not None else ()
-
-
 def lists_applied(
     core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[HeldVersion]
 ) -> set[tuple[str, str]]:
@@ -108,7 +104,8 @@ def obligations_of(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> t
     permitted = read_version(version.body, core.holdings.get)
     if permitted is None:
         # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
-        return tuple(term for term in restrictions_of(version) if term.code in REPLACEMENTS)
+        restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
+        return tuple(term for term in restrictions if term.code in REPLACEMENTS)
     # An obligation for a class stays in the coalition that has asked for it.
     twins = (
         read_version(twin.body, coalition.holdings.get)
@@ -285,11 +282,8 @@ class Tracer:
         may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS)
         if may_have_older_rows:
             inputs = [_forget_lists(table) for table in inputs]
-        trace = made_from(
-            inputs,
-            columns_in(version.body.content.columns),
-            replacements(terms, template, lambda _: keys, lists),
-        )
+        new = replacements(terms, template, lambda _: keys, lists)
+        trace = made_from(inputs, columns_in(content.columns), new)
         trace = replace(trace, is_whole=trace.is_whole and is_whole and intent is not None)
         if intent is not None and intent.body.run.orchestrator == ORCHESTRATOR:
             met = _lists_of_extracts(core, version, {source.body.asset for _, source in read})

@@ -14,9 +14,9 @@ from comity.node.client.governance_forms import DeletionAnswer, DeletionForm, Ol
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governs
-from comity.node.facts.versions import held_version, was_in_audit_mode
-from comity.protocol.bodies.execution import Actuation, Observation, Verification
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.node.facts.versions import held_version, was_in_audit_mode, with_twins
+from comity.protocol.bodies.execution import Observation, Verification
+from comity.protocol.writing.verified import AnyRecord
 
 PAGE: Final = 200
 """Versions of one answer: some tenths of a second of the worker's thread."""
@@ -38,8 +38,7 @@ def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[O
     coalition_of = {
         version_id: coalition
         for coalition in core.coalitions
-        for report in (*coalition.holdings.every(Verification), *coalition.holdings.every(Observation))
-        if says_out_of_date(report.body)
+        for report in _out_of_date_reports(coalition)
         for version_id in report.header.subject
         if place != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
     }
@@ -54,14 +53,14 @@ def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[O
     yield page
 
 
+def _out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
+    reports = (*core.holdings.every(Verification), *core.holdings.every(Observation))
+    return (report for report in reports if says_out_of_date(report.body))
+
+
 def last_withdrawal(core: CoalitionCore) -> int:
     """When a version last went out of date in any coalition of the node; 0 if none has."""
-    reports = (
-        report
-        for coalition in core.coalitions
-        for report in (*coalition.holdings.every(Verification), *coalition.holdings.every(Observation))
-    )
-    times = (report.header.at for report in reports if says_out_of_date(report.body))
+    times = (report.header.at for coalition in core.coalitions for report in _out_of_date_reports(coalition))
     return max((at for at in times if at <= core.clock.now()), default=0)
 
 
@@ -87,7 +86,8 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
         return None
     version = held_version(core, version_id)
     body, is_own = version.body, version.member == core.identity.member
-    copied = _copied_to(core, version) if is_own else ()
+    twins = with_twins(core, version) if is_own else ()
+    copied = tuple(sorted({member for holder, twin in twins for member in recipients(holder.holdings, twin)}))
     # A restore may have lost the record of a copy.
     is_restored = any(not restore.predates(version.record) for restore in core.restored.read())
     may_have_copy = bool(copied) or is_restored
@@ -107,13 +107,6 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
         may_be_replaced,
         copied,
         body.content.media_type,
-    )
-
-
-def _copied_to(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[str, ...]:
-    records = ((core, version), *core.coalitions.twins(core, version))
-    return tuple(
-        sorted({member for coalition, twin in records for member in recipients(coalition.holdings, twin)})
     )
 
 

@@ -107,12 +107,10 @@ def _has_pseudonyms_already(values: PermitValues, answer: StepAnswer, kind: str)
 
 
 def _pseudonym_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent], kind: str) -> bytes:
-    purpose = intent.body.purpose
-    key = (
-        _shared_key(core, home, intent)
-        if kind == SHARED
-        else data_keys.derived_key(home, f"pseudonym {purpose}")
-    )
+    if kind == SHARED:
+        key = _shared_key(core, home, intent)
+    else:
+        key = data_keys.derived_key(home, f"pseudonym {intent.body.purpose}")
     return data_keys.in_realm(key, realm_of_keys(core, intent))
 
 

@@ -35,11 +35,8 @@ def note_everywhere(core: CoalitionCore, form: RefusalForm, since: int | None = 
     The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
     any. An approval helps in no other coalition.
     """
-    releasing = [
-        coalition
-        for coalition in core.coalitions.present()
-        if is_of_copy(form) and _has_releases(coalition, form)
-    ]
+    concerned = core.coalitions.present() if is_of_copy(form) else ()
+    releasing = [coalition for coalition in concerned if _has_releases(coalition, form)]
     answers = [note(coalition, form, since) for coalition in releasing or core.coalitions]
     return RefusalAnswer(
         answers[0].at, list(dict.fromkeys(words for answer in answers for words in answer.withheld))

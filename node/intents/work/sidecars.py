@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from typing import Final
 
 from comity.attestation.machines.records_for_ask import certificate_records
@@ -29,7 +28,7 @@ def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
         return None
     try:
         sidecar = decode_sidecar(base64.b64decode(text, validate=True))
-    except (binascii.Error, ValueError) as exc:
+    except ValueError as exc:
         raise DecodeError("the sidecar is not base64") from exc
     records = [decode_record(data) for data in sidecar.records]
     coalition_id = records[0].header.coalition if records else None

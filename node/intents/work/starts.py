@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal
@@ -92,10 +92,7 @@ def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> Sta
                 coalition, beginning.intent.body, beginning.permit.body, asset, form.partition
             )
     count = min(len(ready) for _, ready in checked.values())
-    answers = [
-        _write_starts(coalition, beginning, ready[:count])
-        for coalition, (beginning, ready) in checked.items()
-    ]
+    answers = [_write_starts(beginning, ready[:count]) for beginning, ready in checked.values()]
     # The step goes on without the outputs that wait.
     decisions.withdraw_undecided(linked)
     return answers[0]
@@ -103,7 +100,7 @@ def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> Sta
 
 def start_twin(core: CoalitionCore, form: StartForm) -> None:
     """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
-    _write_starts(core, *_check_request(core, form, None))
+    _write_starts(*_check_request(core, form, None))
 
 
 def _common_run(deciders: decisions.LinkedIntents) -> str:
@@ -116,18 +113,18 @@ def _common_run(deciders: decisions.LinkedIntents) -> str:
     return ""
 
 
-def _write_starts(core: CoalitionCore, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+def _write_starts(beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
     """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
     answers: list[StartAnswer] = []
     written: list[SignedRecord] = []
-    with core.store.batch(durable=True):
+    with beginning.core.store.batch(durable=True):
         try:
-            for group in _group_neighbours(core, beginning, ready):
-                answers += _start_group(core, beginning, group, written)
+            for group in _group_neighbours(beginning, ready):
+                answers += _start_group(beginning, group, written)
         except Refused:
             if not answers:
                 raise
-        core.admit(written, own=True)
+        beginning.core.admit(written, own=True)
     first, *also = answers
     return replace(first, also=also)
 
@@ -222,23 +219,19 @@ def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning
         raise Refused("permit_used", "something was written under this permit already")
     require_free_slot(core, intent, asset, partition)
     put_back = _to_put_back(core, asset, partition, intent.header.realm)
-    starts = only(Start, records)
-    open_start = _open_start(records, starts, beginning.run.run)
-    answered = (
-        beginning.since is not None and open_start is not None and open_start.header.at >= beginning.since
-    )
-    if open_start is not None and (form.goes_on or answered):
-        return _Ready(partition, put_back, open_start.body.attempt, open_start.id)
+    open_start = _open_start(records, beginning.run.run)
+    if open_start is not None:
+        answered = beginning.since is not None and open_start.header.at >= beginning.since
+        if form.goes_on or answered:
+            return _Ready(partition, put_back, open_start.body.attempt, open_start.id)
     cleared = beginning.cleared
-    taken = {started.body.attempt for started in starts}
+    taken = {started.body.attempt for started in only(Start, records)}
     attempts = range(1, intent.body.attempts_max + 1)
     attempt = next((number for number in attempts if number not in taken), attempts.stop)
     return _Ready(partition, put_back, attempt, cleared)
 
 
-def _group_neighbours(
-    core: CoalitionCore, beginning: _Beginning, ready: Sequence[_Ready]
-) -> Iterator[list[_Ready]]:
+def _group_neighbours(beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
     """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
     classes = beginning.intent.body.classes
     listed = sorted(
@@ -249,7 +242,7 @@ def _group_neighbours(
     for output in ready[1:]:
         before = group[-1]
         if (
-            core.holdings.edition is Edition.FIRST
+            beginning.core.holdings.edition is Edition.FIRST
             or isinstance(output.basis, bytes)
             or (before.basis, before.attempt) != (output.basis, output.attempt)
             or places[before.partition] + 1 != places[output.partition]
@@ -261,14 +254,14 @@ def _group_neighbours(
 
 
 def _start_group(
-    core: CoalitionCore, beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
+    beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
 ) -> list[StartAnswer]:
     """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
 
     An open start is returned again. If the store has the attempt already, the partitions begin one by one, each with
     its next free attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
     """
-    first, *others = group
+    core, (first, *others) = beginning.core, group
     if isinstance(first.basis, bytes):
         return [StartAnswer(first.basis.hex(), first.attempt, first.put_back)]
     ((_, intent, permit),) = first.basis.request.permits
@@ -291,7 +284,7 @@ def _start_group(
             return [StartAnswer(record.id.hex(), attempt, output.put_back) for output in group]
         if others:
             # The store has a start of one of them that is not in memory.
-            return [answer for output in group for answer in _start_group(core, beginning, [output], written)]
+            return [answer for output in group for answer in _start_group(beginning, [output], written)]
     raise Refused("attempts_used", f"all {intent.body.attempts_max} attempts of this intent are used")
 
 
@@ -305,15 +298,10 @@ def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) ->
     return version.body.content.digest.hex() if version is not None else ""
 
 
-def _open_start(
-    records: Iterable[AnyRecord], starts: Iterable[VerifiedRecord[Start]], run: str
-) -> VerifiedRecord[Start] | None:
+def _open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start] | None:
     """The newest attempt of a run, if its result was neither promoted nor discarded yet."""
-    newest = max(
-        (started for started in starts if started.body.run.run == run),
-        key=lambda started: started.body.attempt,
-        default=None,
-    )
+    of_run = (started for started in only(Start, records) if started.body.run.run == run)
+    newest = max(of_run, key=lambda started: started.body.attempt, default=None)
     if newest is None:
         return None
     done = any(isinstance(record.body, Actuation) and record.body.start == newest.id for record in records)

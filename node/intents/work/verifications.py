@@ -23,6 +23,7 @@ from comity.node.facts.versions import held_version, report_counts, revoked_by
 from comity.node.messages.terms import cause_of
 from comity.protocol.bodies.execution import Actuation, Observation, Verification
 from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, only
@@ -43,14 +44,7 @@ def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationA
         )
     checks = tuple(cause_of(term) for term in form.checks)
     try:
-        record = core.identity.author.write(
-            "verification",
-            Verification(salt=NO_SALT, checks=checks),
-            core.clock.now(),
-            subject=(version.id,),
-            outcome=form.outcome,
-            realm=version.header.realm,
-        )
+        record = verification_of(core, version.record, checks, form.outcome)
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("form_invalid", str(exc), 422) from exc
     core.publish([record])
@@ -63,6 +57,15 @@ def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationA
         partition=version.body.partition,
         outcome=form.outcome,
         counts=counts,
+    )
+
+
+def verification_of(
+    core: CoalitionCore, version: SignedRecord, checks: tuple[Cause, ...], outcome: str
+) -> SignedRecord:
+    body, now = Verification(salt=NO_SALT, checks=checks), core.clock.now()
+    return core.identity.author.write(
+        "verification", body, now, subject=(version.id,), outcome=outcome, realm=version.header.realm
     )
 
 
@@ -132,11 +135,8 @@ def _opposite_results(core: CoalitionCore, version: AnyRecord, form: CheckForm) 
         reports, _ = adverse_to({version.id}, core.holdings)
         withdrawn = revoked_by(reports.values())
     else:
-        reports = {
-            report.id: report
-            for report in core.holdings.about(version.id)
-            if report.header.outcome == "passed"
-        }
+        about = core.holdings.about(version.id)
+        reports = {report.id: report for report in about if report.header.outcome == "passed"}
         withdrawn = revoked_by(core.holdings.adverse_about(reports))
     return [
         report
@@ -170,14 +170,12 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
         )
     own_key = core.identity.author.signer.key_id
     revocations = [
-        adverse
+        adverse.id
         for adverse in core.holdings.adverse_about({report.id})
         if adverse.header.kind == "revocation" and adverse.header.key == own_key
     ]
     if revocations:
-        return WithdrawalAnswer(
-            revocation=min(adverse.id for adverse in revocations).hex(), record=report.id.hex()
-        )
+        return WithdrawalAnswer(revocation=min(revocations).hex(), record=report.id.hex())
     record = _revocation(core, report, "verification_withdrawn")
     core.publish([record])
     return WithdrawalAnswer(revocation=record.id.hex(), record=report.id.hex())

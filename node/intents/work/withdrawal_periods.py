@@ -29,7 +29,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import key_of
 from comity.node.core.invalidation import report_out_of_date
 from comity.node.facts.assets import asset_id
-from comity.node.facts.versions import run_behind, work_on
+from comity.node.facts.versions import run_behind, with_twins, work_on
 from comity.node.home import subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.drafting.deciding_coalitions import newest_version
@@ -134,12 +134,9 @@ def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> 
 
 def _lists_named(core: CoalitionCore, word: str) -> set[str]:
     """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
-    texts = {
-        record.body.rules for coalition in core.coalitions for record in coalition.holdings.every(Policy)
-    }
-    texts |= {
-        record.body.rules for coalition in core.coalitions for record in coalition.holdings.every(OwnerPolicy)
-    }
+    holdings = (coalition.holdings for coalition in core.coalitions)
+    policies = (policy for held in holdings for policy in (*held.every(Policy), *held.every(OwnerPolicy)))
+    texts = {policy.body.rules for policy in policies}
     return {asset_id(core, name) for text in texts if word in text for name in _lists_in_rules(text)}
 
 
@@ -265,11 +262,8 @@ def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_
         before = (restore.at + 1, b"")
         while page := find(before=before):
             before = (page[-1].header.at, page[-1].id)
-            lost = (
-                record
-                for record in page
-                if record.header.outcome == "promoted" and not restore.predates(record)
-            )
+            promoted = (record for record in page if record.header.outcome == "promoted")
+            lost = (record for record in promoted if not restore.predates(record))
             unread = (record.id for record in lost if (asset, record.id) not in progress.regained)
             for version in coalition.holdings.get_all(unread, Actuation):
                 progress.regained.add((asset, version.id))
@@ -406,7 +400,7 @@ def _fail(ended: Iterable[_Filtered]) -> None:
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
     for filtered in ended:
         for holder, version in _versions_behind(filtered):
-            for coalition, twin in ((holder, version), *holder.coalitions.twins(holder, version)):
+            for coalition, twin in with_twins(holder, version):
                 if not _is_out_of_date(coalition, twin.id):
                     due[coalition][twin.id] = twin
     for coalition, versions in due.items():
@@ -438,11 +432,9 @@ def _versions_behind(filtered: _Filtered) -> Iterator[HeldVersion]:
     requests = core.coalitions.agent_requests
     request = requests.get(run) if requests is not None else None
     for coalition in core.coalitions:
-        intents = (
-            coalition.store.asking(coalition.coalition, run=run, member=version.member)
-            if request is None
-            else ()
-        )
-        results = only(Actuation, (record for intent in intents for record in work_on(coalition, intent)))
-        results += coalition.holdings.get_all([bytes.fromhex(request.version)] if request else (), Actuation)
+        if request is None:
+            intents = coalition.store.asking(coalition.coalition, run=run, member=version.member)
+            results = only(Actuation, (record for intent in intents for record in work_on(coalition, intent)))
+        else:
+            results = coalition.holdings.get_all([bytes.fromhex(request.version)], Actuation)
         yield from ((coalition, result) for result in results if result.header.outcome == "promoted")
