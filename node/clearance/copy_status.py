@@ -32,9 +32,9 @@ from comity.node.store.rows import Head
 
 
 def copy_request(
-    core: CoalitionCore, made: VersionRecord, receiver: str, *, in_clear: bool = False
+    core: CoalitionCore, record: VersionRecord, receiver: str, *, in_clear: bool = False
 ) -> Request[Literal["copy"]]:
-    return Request("copy", core, [(core, made)], receiver=receiver, in_clear=in_clear)
+    return Request("copy", core, [(core, record)], receiver=receiver, in_clear=in_clear)
 
 
 def _final_obstacle(unmet: Sequence[UnmetCondition]) -> UnmetCondition | None:
@@ -111,24 +111,24 @@ def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
             return
 
 
-def results_of(core: CoalitionCore, made: VersionRecord) -> list[Result]:
+def results_of(core: CoalitionCore, record: VersionRecord) -> list[Result]:
     """The result for each recipient of an own version.
 
     Raises:
         Refused: `not_found`: the version is not a result of this organization.
     """
-    recipients = recipients_waited_for(core.holdings, made) if made.member == core.identity.member else []
+    recipients = recipients_waited_for(core.holdings, record) if record.member == core.identity.member else []
     if not recipients:
-        text = f"version {made.body.generation} of {named_here(core, made.body.asset)} never waited for an approval"
+        text = f"version {record.body.generation} of {named_here(core, record.body.asset)} never waited for an approval"
         raise Refused("not_found", text, 404, "`comity release list` names the results that wait")
-    return [result_of(core, made, to) for to in recipients]
+    return [result_of(core, record, to) for to in recipients]
 
 
-def result_of(core: CoalitionCore, made: VersionRecord, to: str) -> Result:
-    last = last_copied(core, made, to)
-    if is_copied(core, made, to):
-        return Result(made, to, "copied", ReleaseNeeds(), last_approved=last)
-    return _uncopied(core, made, to, last)
+def result_of(core: CoalitionCore, record: VersionRecord, to: str) -> Result:
+    last = last_copied(core, record, to)
+    if is_copied(core, record, to):
+        return Result(record, to, "copied", ReleaseNeeds(), last_approved=last)
+    return _uncopied(core, record, to, last)
 
 
 def _uncopied(core: CoalitionCore, version: VersionRecord, to: str, last: VersionRecord | None) -> Result:

@@ -184,14 +184,14 @@ def versions_left(core: CoalitionCore, question: QuestionRecord) -> list[Version
 
 
 def handed_over(
-    core: CoalitionCore, home: Home, question: QuestionRecord, made: VersionRecord
+    core: CoalitionCore, home: Home, question: QuestionRecord, answer: VersionRecord
 ) -> AnswerFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""
-    kept = pool_files.figures_of(home, made.id)
+    kept = pool_files.figures_of(home, answer.id)
     if kept is None:
         return AnswerFrame("waits")
     leave = releasable_to(
-        core, made.id, ReleaseForm(made.id.hex(), question.member, True, kept.file.is_sealed)
+        core, answer.id, ReleaseForm(answer.id.hex(), question.member, True, kept.file.is_sealed)
     )
     if not leave.allowed:
         return AnswerFrame("waits")
