@@ -47,7 +47,7 @@ from comity.protocol.limits import ASK_AGE_S_MAX
 VOTES_S: Final = 10.0
 """How long a first answer waits for the votes of the members."""
 LOOK_S: Final = 0.1
-"""Time between two looks at an intent of which no change is told, such as that of a further coalition."""
+"""Time between two polls of an intent that sends no notice of a change, such as that of a further coalition."""
 OPENINGS_MAX: Final = 64
 """The newest permits of an agent that are tried for a query, before a new one is asked for."""
 OF_STATEMENT: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
@@ -127,7 +127,11 @@ class PermittedCall:
         return Permitted(step, await self._submitted(step, ends)), tables
 
     def _reusable_requests(self) -> list[AgentRequest]:
-        """The earlier requests whose extracts have the tables of this one, the smallest first."""
+        """The earlier requests whose extracts have this request's versions, the smallest first.
+
+        They need the same credential and purpose, and the same statement if either has reviews. A larger extract
+        that has failed is skipped. Requests with other versions of these tables are noted as `outdated`.
+        """
         request, now = self.request, self.service.core.clock.now()
         openings = [
             earlier

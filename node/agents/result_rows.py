@@ -135,7 +135,7 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
 
 
 def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
-    """The clearance of the version whose rows a request may have."""
+    """Clear the version that a request names. An approver must have signed it just now, for this content, once."""
     header = record.header
     try:
         signed = verify(record, core.holdings.directory)

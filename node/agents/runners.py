@@ -45,7 +45,7 @@ BURST_S: Final = 5.0
 
 
 def _delete(extracts: Path, name: str = "") -> None:
-    """Delete the extracts of one runner or of all, on disk and in memory."""
+    """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
         shutil.rmtree(in_memory(extracts, make=False) / name, ignore_errors=True)
@@ -94,7 +94,6 @@ class Runners:
     """The runners by the id of a credential, the one that was used last at the end. Looks at results share a runner.
 
     Attributes:
-        calls: the calls that are under way.
         has_data: whether the settings name a place with results that officers can look at.
     """
 
@@ -191,7 +190,7 @@ class Runners:
 
 
 class Calls:
-    """The calls of all agents of a node."""
+    """Queues the calls of all agents for the thread that votes."""
 
     def __init__(self) -> None:
         self._thread = trio.Lock()

@@ -82,7 +82,6 @@ class Table:
         return list(map(column_as_written, spelled))
 
     def classes_of(self, columns: Sequence[str]) -> dict[str, list[str]]:
-        """The classes of some of its columns."""
         core, version = self.newest()
         governance, state = governance_in(core), version.header.governance
         entries = (

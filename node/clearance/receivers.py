@@ -46,7 +46,6 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 
 def _lacked(request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]) -> Iterator[UnmetCondition]:
-    """The causes for one part of what a version lacks."""
     for core, version, reader, lacks in request.lacks:
         for cause in copy_lacks(version.body, reader, part(lacks), _name_for(request, core, version)):
             yield UnmetCondition(cause, core, version.body.asset)

@@ -84,6 +84,8 @@ def next_move(
 ) -> Standing | MakeAnswer:
     """The job for a new version of the answer if one is due, or else the state of the answer.
 
+    A version is due if none can leave, it conflicts, an officer lets its figures go, or its data have changed.
+
     Args:
         pooled: the version that the asker has pooled already.
         conflicts: whether the newest version conflicts with an answer that has left since it was made.
@@ -119,7 +121,10 @@ def next_move(
 
 
 def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecord) -> Standing | None:
-    """The site counts by the time of its own records, because an asker can date a question back."""
+    """Make an asker wait who has got today's limit of answers about a table.
+
+    The site counts by the time of its own records, because an asker can date a question back.
+    """
     today, limit = start_of_day(core), offer.body.questions_per_day
     if len(core.store.places("question", today - QUESTION_S_MAX, 0)) <= limit:
         return None

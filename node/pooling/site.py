@@ -240,6 +240,7 @@ class Site:
         return None
 
     async def _add_to_memory(self, service: Service, question: QuestionRecord, answer: VersionRecord) -> bool:
+        """Check an answer against the site's memory, and add it. False if a new version is needed."""
         offer = await service.call(offers.own_offer, service.core, question.body.table)
         kept = await trio.to_thread.run_sync(pool_files.figures_of, self.home, answer.id)
         if offer is None or kept is None:

@@ -9,7 +9,7 @@ Theory of operation
 1. `submit` drafts all intents before it files the first. A step that one coalition cannot take leaves no trace.
 2. Each intent is stored with the ids of all. `together` reads this link, so any of the ids stands for the step.
 3. Each coalition decides by itself, and learns nothing of the others. So its permit may allow more than the meet.
-4. `answer` computes the meet anew at each call, by `meet`. The meet is never stored, so it cannot be out of date.
+4. `answer` computes the meet anew at each call, by `joint_decision`. It is never stored, so it is never stale.
 5. `answer` also writes, even for a request that only asks. If the step goes on, a permit that allows more than the
    meet is replaced by a narrower one. If the step is refused, its undecided intents are withdrawn. A second call
    finds nothing left to write.
@@ -240,7 +240,7 @@ def require_permitted(linked: LinkedIntents, place: Place) -> None:
 
 
 def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:
-    """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
+    """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
     governance, observed = core.holdings.governance(), core.observed()
     names = {asset_id(core, entry.asset) for entry in form.inputs}
     if governance is None:

@@ -316,7 +316,6 @@ def _answer(
 
 
 def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput]:
-    """The outputs that a judgement permits."""
     classes = () if isinstance(judgement, Fault) else judgement.classes
     claims = [
         Claim(
@@ -334,6 +333,7 @@ def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput
 
 
 def reach_of(core: CoalitionCore, judgement: Judgement, reachable: frozenset[str]) -> ReachabilityLimits:
+    """Without a reachable quorum, a step is held. A permitted step is deferred if a live owner is unreachable."""
     epoch = core.holdings.epoch
     present = reachable & set(epoch.members)
     if len(present) < epoch.quorum:

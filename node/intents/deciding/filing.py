@@ -117,11 +117,11 @@ def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
 
 
 def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | None:
-    """The intent of the same step of the same run, or an open one with equal slots, code, configuration and inputs.
+    """The intent that a step resumes: that of the work which it continues, its own, or else an open and equal one.
 
-    A permitted intent is open until its slots are filled. After that, the next intent has other slots. While a run that
-    was answered with the intent is still going, the intent belongs to that run, which is about to begin: a permit is
-    for one run.
+    Equal intents have the same slots, code, configuration and inputs. A permitted intent is open until its slots are
+    filled. A permit is for one run, so it is skipped if another run has begun, or was answered with it and still runs.
+    An intent is also skipped if the step's ticket does not cover it, or if new reviews may permit more outputs.
     """
     open_intent = _begun_before(core, drafted, form)
     if open_intent is not None:
@@ -205,7 +205,6 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
 
 
 def _asked_by(intent: Any) -> tuple[object, ...]:
-    """The step of an intent, its code and sources, its credential and its purpose."""
     sources = sources_named(intent.classes)
     return intent.run.step, intent.code.digest, sources, intent.credential, intent.purpose
 

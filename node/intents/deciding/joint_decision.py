@@ -137,6 +137,7 @@ def _parents(decided: Sequence[CoalitionAnswer]) -> dict[str, set[str]]:
 def _outcome(
     decided: Sequence[CoalitionAnswer], permitted: Mapping[Place, PermittedOutput], waiting: set[Place]
 ) -> StepOutcome:
+    """Wait for open outputs only if none is permitted, the step is indivisible, or votes may come soon."""
     unsettled = {part.answer.outcome for part in decided} & UNSETTLED
     is_indivisible = decided[0].tracked.together
     is_worth_waiting = not permitted or is_indivisible or any(part.is_expected for part in decided)
@@ -181,7 +182,7 @@ def _votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
 
 
 def distinct(terms: Iterable[T]) -> list[T]:
-    """Forms in their order, each once."""
+    """Forms in their order, each once. They are compared as JSON, because they cannot be hashed."""
     return list({msgspec.json.encode(term): term for term in terms}.values())
 
 

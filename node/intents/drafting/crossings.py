@@ -94,8 +94,6 @@ def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
 
 
 class _StepCrossings:
-    """The data of one step as they cross."""
-
     def __init__(self, step: Division, purpose: str) -> None:
         self._step, self._purpose = step, purpose
         self._inputs: dict[tuple[CoalitionCore, str], list[_Batch]] = {}

@@ -98,7 +98,6 @@ class Output:
     Attributes:
         inputs: the inputs of the step that it is made from, by their whole ids.
         parents: the other outputs of the step that it is made from.
-        deciders: the coalitions that decide on it.
     """
 
     forms: list[OutputForm]

@@ -71,7 +71,7 @@ _ClassKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
 
 @dataclass(frozen=True, slots=True)
 class Share(StepForm):
-    """The outputs of a step that concern one coalition, and the inputs that it has records of. `border` makes it.
+    """The outputs of a step that concern one coalition, and the inputs that it has records of. See `shares_of`.
 
     Attributes:
         crossings: by output, the data that it is made from and that only other coalitions have records of.
@@ -126,7 +126,7 @@ def is_governed(core: CoalitionCore, form: StepForm) -> bool:
 
 
 def require_open(core: CoalitionCore, form: StepForm) -> None:
-    """Check that no coalition which is out has a say on a step, unless all that it makes is under observation.
+    """Check that no coalition which is out has a say on a step, unless all that it makes is in audit mode.
 
     Raises:
         Refused: `governance_missing`.
@@ -140,7 +140,7 @@ def require_open(core: CoalitionCore, form: StepForm) -> None:
 def is_observed(core: CoalitionCore, form: StepForm) -> bool:
     """Whether a step runs as before, and the node only records how it would have decided on the step.
 
-    Observation has to cover everything that the step makes, or else every governed asset that it makes or reads.
+    Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
     """
     observed = core.observed()
     if not observed.patterns or isinstance(form, Share):
@@ -284,16 +284,12 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
 
 
 def _has_outside_readers(core: CoalitionCore) -> bool:
-    """Whether partners read an intent who take no part in some of the organization's work."""
+    """Whether this coalition has partners, and the node has further coalitions that they must not learn of."""
     return core.coalitions.are_several and not core.is_alone
 
 
 def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
-    """The reference to the run that a step belongs to: the run that its own one continues, or else its own.
-
-    Raises:
-        Refused: the form says that the run continues another one, but its id is not that of such a run.
-    """
+    """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
     if form.continues and not continues(form.run, form.continues):
         raise Refused("form_invalid", f"run {form.run[:64]} does not go on for {form.continues[:64]}", 422)
     step, job = form.step, form.job
@@ -381,11 +377,7 @@ def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> di
 
 
 def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> list[_ClassKey]:
-    """The classes of an intent in an order in which each comes after those that it is made from.
-
-    Raises:
-        ValueError: assets are made from each other.
-    """
+    """Order the classes of an intent. Raises `ValueError` if assets are made from each other."""
     if not origins:
         return slots
     above = {slot[0]: origins[slot[0]].parents if slot[0] in origins else () for slot in slots}
@@ -460,7 +452,7 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
 
 
 def observed_hint(core: CoalitionCore, asset: str) -> str:
-    """Say what to do about an input whose versions have no lineage, because it is under observation. Empty if not."""
+    """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
     if not core.observed().covers(asset):
         return ""
     name = word(named_here(core, asset))

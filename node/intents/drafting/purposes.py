@@ -33,7 +33,6 @@ def common_purpose(cores: Sequence[CoalitionCore], named: str, default: str) -> 
 
 
 def _purposes_named(core: CoalitionCore) -> set[str]:
-    """The purposes that the policies in force list."""
     return {purpose.name for bundle in core.policies for purpose in bundle.policy.purposes}
 
 

@@ -115,5 +115,5 @@ def lacking_inputs(
 def observed_shares(
     core: CoalitionCore, form: StepForm, defaults: Defaults
 ) -> Mapping[CoalitionCore, StepForm]:
-    """The step under observation as each coalition would judge it. If none would, the first one notes that."""
+    """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""
     return shares(list(core.coalitions), form, defaults) or {core: form}

@@ -1,6 +1,6 @@
-"""Notes how steps under observation would have been decided. Nothing is filed or sent, and no record is kept.
+"""Notes how steps in audit mode would have been decided. Nothing is filed or sent, and no record is kept.
 
-Each step is judged as `comity intent explain` judges it. Inputs that are under observation, too, have no lineage. They
+Each step is judged as `comity intent explain` judges it. Inputs that are in audit mode, too, have no lineage. They
 are judged as if they had been made under the permit that was foreseen for them.
 """
 
@@ -52,7 +52,7 @@ from comity.protocol.writing.spelling import column_as_written
 DAYS_KEPT: Final = 90
 """Days after which an observation is forgotten that was not made again."""
 GAP_S: Final = 180
-"""If the node notes for longer than this that nothing was alive, steps may have run unseen. It notes every minute."""
+"""The node notes every minute that it runs. After a longer gap than this, steps may have run unseen."""
 WORDS_MAX: Final = 500
 """Characters of one reason."""
 INPUTS_KEPT_MAX: Final = 64
@@ -68,7 +68,7 @@ _STORE: Final = (
 
 
 class AuditModeCounter:
-    """Counts the outcomes of steps under observation, each once for a run."""
+    """Counts the outcomes of steps in audit mode, each once for a run."""
 
     def __init__(self) -> None:
         self._counted: OrderedDict[tuple[str, ...], None] = OrderedDict()
@@ -76,7 +76,7 @@ class AuditModeCounter:
     def note(
         self, core: CoalitionCore, form: StepForm, defaults: Defaults, reachable: Collection[str]
     ) -> None:
-        """Judge a step under observation, and note its outcomes.
+        """Judge a step in audit mode, and note its outcomes.
 
         Args:
             reachable: the members that could vote now, this node's own among them.
@@ -223,7 +223,7 @@ def _made_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
 
 
 def _missing_input_reason(core: CoalitionCore, form: StepForm, asset: str, partitions: list[str]) -> Seen:
-    """The reason that an input has no lineage, and was not made under observation either."""
+    """The reason that an input has no lineage, and was not made in audit mode either."""
     first, count = partitions[0], len(partitions)
     slots = f"{asset}@{first}" if first else asset
     message = f"{slots} has no lineage"
@@ -286,7 +286,7 @@ def _judged(
 
 
 def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:
-    """The columns of an output that would be written and have no class. None if it is refused or deferred."""
+    """The columns of an output that would be written and have no class. Empty if it is refused or deferred."""
     listed = {column.name for rule in case.governance.rules_for(group.asset) for column in rule.columns}
     kept = columns_within(judged.outcome.extent, group.columns)
     labels = labels_of(case.governance, judged.state.column_classes, kept)

@@ -227,7 +227,10 @@ def _step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: st
 
 
 def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
-    """The standing of a held run; None if nothing is remembered of the run."""
+    """The standing of a held run; None if nothing is remembered of the run.
+
+    It is `ready` to ask again if it got a ticket or an input, an intent is overtaken, or a step is in audit mode.
+    """
     row = store_of_runs(core).run(run)
     if row is None:
         return None
@@ -288,7 +291,6 @@ def _answer_to(core: CoalitionCore, step: HeldStep) -> StepAnswer:
 
 
 def _has_new_input(core: CoalitionCore, step: HeldStep) -> bool:
-    """Whether an input that a step lacked is known now."""
     return bool(step.lacks) and len(lacking_inputs(core, step.lacks, step.realm)) < len(step.lacks)
 
 
@@ -303,7 +305,7 @@ def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
 
 
 def _is_observed(core: CoalitionCore, step: HeldStep) -> bool:
-    """Whether everything that a step makes is under observation now, so that it need not wait any more."""
+    """Whether everything that a step makes is in audit mode now, so that it need not wait any more."""
     intents = (holder.holdings.get(own, Intent) for holder, own in _linked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
     outputs = slots or [str(entry["asset"]) for entry in step.assets]

@@ -75,7 +75,6 @@ class RefusedRepeats:
         self._refused: OrderedDict[bytes, _Refusal] = OrderedDict()
 
     def standing(self, dedup: bytes, now: int, basis: bytes) -> _Refusal | None:
-        """The refusal that still answers for an equal step, or None."""
         known = self._refused.get(dedup)
         return known if known is not None and now < known.until and known.basis == basis else None
 
@@ -112,11 +111,7 @@ def basis_of(core: CoalitionCore, written: Draft) -> bytes:
 
 
 def require_bounds(form: LaunchForm) -> None:
-    """Refuse a launch with too many steps, outputs or inputs.
-
-    Raises:
-        Refused: `form_invalid`.
-    """
+    """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
     if len(form.steps) > LAUNCHED_STEPS_MAX:
         raise Refused("form_invalid", f"steps: at most {LAUNCHED_STEPS_MAX}", 422)
     if len(form.later) > LAUNCHED_LATER_MAX:

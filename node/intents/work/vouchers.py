@@ -18,7 +18,6 @@ from comity.protocol.exchange.frames import AskVoucherFrame, DeclineFrame, Recor
 
 
 def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
-    """The request to vouch for the versions of some crossings from a coalition."""
     versions = core.holdings.get_all(
         (version_id for crossing in crossings for version_id in crossing.versions), Actuation
     )

@@ -410,7 +410,7 @@ def _fail(ended: Iterable[_Filtered]) -> None:
 
 
 def _is_in_use(filtered: _Filtered) -> bool:
-    """Whether an agent may still make a version from an extract."""
+    """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
     core, requests = filtered.core, filtered.core.coalitions.agent_requests
     extract = core.holdings.get(filtered.id, Actuation) if source_of(filtered.asset) else None
     request = requests.get(run_behind(core, extract.body).run) if extract and requests else None
