@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import pairwise
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -21,7 +21,6 @@ from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.judgement.adverse import authorities_of_inputs
 from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.judge import code_counted, judge
@@ -32,7 +31,7 @@ from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
 from comity.attestation.machines.holdings import Holdings, require_rules
-from comity.attestation.machines.voter import vote_body
+from comity.attestation.machines.voter import authority_ids, vote_body
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import Slot, accused_by, slot_of
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
@@ -41,7 +40,7 @@ from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.relied_records import relied_on
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
-from comity.protocol.writing.encoding import Form, encode
+from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
@@ -50,21 +49,9 @@ OnProgress: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
 
 
-class _CaseKey(NamedTuple):
-    intent: bytes
-    ask: bytes
-    epoch: bytes
-    engine: bytes
-    adverse: tuple[bytes, ...]
-
-
-class _JudgedCase(NamedTuple):
-    case: Case
-    judgement: Judgement
-    expected_vote: Vote
-
-
-_JudgedCases: TypeAlias = dict[_CaseKey, _JudgedCase]
+_Records: TypeAlias = dict[bytes, AnyRecord]
+_Epochs: TypeAlias = dict[bytes, EpochState]
+_JudgedCases: TypeAlias = dict[tuple[object, ...], tuple[Case, Judgement, Vote]]
 """The cases that were judged already. Several members vote on the same case, which is judged only once."""
 
 
@@ -115,12 +102,8 @@ class Report:
     vouched: tuple[VouchedOrigins, ...] = ()
 
 
-def _ignore_progress(stage: str, done: int, total: int) -> None:
-    del stage, done, total
-
-
 def verify_bundle(
-    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: OnProgress = _ignore_progress
+    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: OnProgress = lambda *_: None
 ) -> Report:
     """Verify a bundle under trusted roots. It must hold exactly the records that its targets depend on.
 
@@ -161,7 +144,7 @@ def verify_bundle(
         targets=tuple(
             _describe(records[target], records, epochs) | code.get(target, {}) for target in bundle.targets
         ),
-        notes=tuple(_late_permit_notes((records[record_id].body for record_id in must_be_valid), epochs)),
+        notes=tuple(_late_permit_notes((records[record_id] for record_id in must_be_valid), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
         crossed_into=tuple(sorted(_crossed_into(versions, records, vouched))),
         vouched=tuple(vouching for _, vouching in vouched),
@@ -169,10 +152,7 @@ def verify_bundle(
 
 
 def _code_behind(
-    targets: Iterable[bytes],
-    records: dict[bytes, AnyRecord],
-    holdings: Holdings,
-    epochs: dict[bytes, EpochState],
+    targets: Iterable[bytes], records: _Records, holdings: Holdings, epochs: _Epochs
 ) -> dict[bytes, dict[str, str]]:
     """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
     descriptions: dict[bytes, dict[str, str]] = {}
@@ -282,18 +262,17 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
             yield MembersChanged(after.number, after.body.started, joined, left, rekeyed)
 
 
-def _late_permit_notes(bodies: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
+def _late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterator[str]:
     """Notes on permits that were given more than `LEASE_S` after the next epoch was drafted.
 
     Either the members signed the next epoch slowly, or somebody used old keys.
     """
     numbered = {state.number: state for state in epochs.values()}
     late: dict[int, list[int]] = {}
-    for body in bodies:
-        if isinstance(body, Permit):
-            after = epochs[body.epoch].number + 1
-            if is_superseded(body, numbered.get(after)):
-                late.setdefault(after, []).append(body.t)
+    for permit in only(Permit, records):
+        after = epochs[permit.body.epoch].number + 1
+        if is_superseded(permit.body, numbered.get(after)):
+            late.setdefault(after, []).append(permit.body.t)
     for after, times in sorted(late.items()):
         drafted = date_of(numbered[after].body.started)
         yield (
@@ -302,7 +281,7 @@ def _late_permit_notes(bodies: Iterable[Form], epochs: dict[bytes, EpochState]) 
         )
 
 
-def _pinned_epochs(bundle: Bundle, roots: Roots) -> dict[bytes, EpochState]:
+def _pinned_epochs(bundle: Bundle, roots: Roots) -> _Epochs:
     """The epochs of the bundle, by id. Their chain must contain the epoch that the roots pin."""
     if bundle.epochs[0].id != bundle.coalition or bundle.coalition != roots.coalition:
         raise VerificationError(
@@ -342,7 +321,7 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
     return holdings
 
 
-def _closure(bundle: Bundle, holdings: Holdings, epochs: dict[bytes, EpochState]) -> dict[bytes, AnyRecord]:
+def _closure(bundle: Bundle, holdings: Holdings, epochs: _Epochs) -> _Records:
     """The records that the targets depend on. The bundle must hold exactly these."""
     records = records_behind(bundle.targets, holdings)
     commit_ids = {commit.id for state in epochs.values() for commit in state.commits}
@@ -355,7 +334,7 @@ def _closure(bundle: Bundle, holdings: Holdings, epochs: dict[bytes, EpochState]
     return records
 
 
-def _require_rules(records: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]) -> None:
+def _require_rules(records: _Records, epochs: _Epochs) -> None:
     """Require that the rules of owners and of the epochs' policies compile.
 
     This runs after the closure, so that no time is spent on records that do not belong to the bundle.
@@ -371,7 +350,7 @@ def _require_rules(records: dict[bytes, AnyRecord], epochs: dict[bytes, EpochSta
             raise VerificationError("record_unreadable", str(exc), record_id) from exc
 
 
-def _ids_to_check(targets: Iterable[bytes], records: dict[bytes, AnyRecord]) -> frozenset[bytes]:
+def _ids_to_check(targets: Iterable[bytes], records: _Records) -> frozenset[bytes]:
     """The records that the targets rest on. These have to be valid themselves.
 
     Records that an ask relied on, or that a vote counted against it, may be invalid. This can be the reason why a
@@ -387,7 +366,7 @@ def _ids_to_check(targets: Iterable[bytes], records: dict[bytes, AnyRecord]) -> 
     return frozenset(must_be_valid)
 
 
-def _rests_on(record: AnyRecord, records: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
+def _rests_on(record: AnyRecord, records: _Records) -> tuple[bytes, ...]:
     body = record.body
     match body:
         case Permit():
@@ -402,7 +381,7 @@ def _rests_on(record: AnyRecord, records: dict[bytes, AnyRecord]) -> tuple[bytes
             return ()
 
 
-def _inputs_of(permit: Permit, records: dict[bytes, AnyRecord]) -> tuple[bytes, ...]:
+def _inputs_of(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     """The inputs of the classes that a permit claims, if its ask relied on them."""
     intent, ask = records[permit.intent].body, records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(ask, Ask):
@@ -418,12 +397,7 @@ def _raise_problem(problem: Finding | None, record: AnyRecord) -> None:
         raise VerificationError(problem.cause.code, parameters or record.header.kind, record.id)
 
 
-def _check_record(
-    record: AnyRecord,
-    records: dict[bytes, AnyRecord],
-    epochs: dict[bytes, EpochState],
-    certificates: Certificates,
-) -> None:
+def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certificates: Certificates) -> None:
     """Raise a `VerificationError` unless the records behind a record justify it. Kinds not named here always pass.
 
     A permit or refusal needs a quorum's supporting votes on the requester's ask. A start needs its member's unexpired
@@ -458,10 +432,7 @@ def _check_record(
 
 
 def _check_actuation(
-    record: VerifiedRecord[Actuation],
-    records: dict[bytes, AnyRecord],
-    epochs: dict[bytes, EpochState],
-    certificates: Certificates,
+    record: VerifiedRecord[Actuation], records: _Records, epochs: _Epochs, certificates: Certificates
 ) -> None:
     body = record.body
     permit, intent = records[body.permit], records[body.intent]
@@ -472,7 +443,7 @@ def _check_actuation(
             raise VerificationError("input_not_promoted", "names an input that is none", record.id)
 
 
-def _check_slots(records: dict[bytes, AnyRecord], must_be_valid: frozenset[bytes]) -> None:
+def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
     """Require that no slot has two promoted actuations. Two would contradict each other, and neither is lineage."""
     slots: dict[Slot, bytes] = {}
     for record_id in sorted(must_be_valid):
@@ -482,10 +453,10 @@ def _check_slots(records: dict[bytes, AnyRecord], must_be_valid: frozenset[bytes
 
 
 def _rejudge(
-    records: dict[bytes, AnyRecord],
+    records: _Records,
     must_be_valid: frozenset[bytes],
     holdings: Holdings,
-    epochs: dict[bytes, EpochState],
+    epochs: _Epochs,
     engines: Mapping[bytes, Edition],
     progress: OnProgress,
 ) -> tuple[int, str]:
@@ -495,9 +466,8 @@ def _rejudge(
     """
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     judged: _JudgedCases = {}
-    count = 0
     votes = only(Vote, map(records.get, sorted(must_be_valid)))
-    for vote in votes:
+    for count, vote in enumerate(votes):
         progress("judging votes again", count, len(votes))
         engine = vote.body.engine
         if engine not in engines:
@@ -509,8 +479,7 @@ def _rejudge(
                 raise VerificationError("record_missing", "taxonomy or policy of its epoch", vote.id)
             compiled[vote.body.epoch, engine] = governance
         _rejudge_vote(vote, records, governance, judged)
-        count += 1
-    return count, ""
+    return len(votes), ""
 
 
 def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], governance: Governance) -> Case:
@@ -518,9 +487,7 @@ def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], gove
     ask, intent = records[vote.body.ask].as_a(Ask), records[vote.body.intent].as_a(Intent)
     relied, _ = relied_on(ask.body, intent, records.get)
     relied.pop(vote.body.intent, None)
-    authorities = {record.authority for record in (intent, ask, *relied.values())}
-    input_authorities = authorities_of_inputs(relied, records.get)
-    authorities |= {authority for authority_ids in input_authorities.values() for authority in authority_ids}
+    authorities = authority_ids(intent, ask, relied, records.get)
     adverse = tuple(records[record_id] for record_id in vote.body.adverse)
     return Case(
         governance=governance,
@@ -528,18 +495,12 @@ def case_of(vote: VerifiedRecord[Vote], records: Mapping[bytes, AnyRecord], gove
         ask=ask,
         relied=relied,
         candidates=adverse,
-        known={
-            record_id: records[record_id]
-            for record_id in authorities
-            if record_id is not None and record_id in records
-        },
+        known={record_id: records[record_id] for record_id in authorities if record_id in records},
         links=links_above((*adverse, *relied.values()), records.get),
     )
 
 
-def read_unpinned(
-    data: bytes, edition: Edition = Edition.FOURTH
-) -> tuple[dict[bytes, AnyRecord], dict[bytes, Governance]]:
+def read_unpinned(data: bytes, edition: Edition = Edition.FOURTH) -> tuple[_Records, dict[bytes, Governance]]:
     """The records of a bundle that is trusted by other means, and its epochs' governance by the rules of `edition`.
 
     Raises:
@@ -557,19 +518,19 @@ def read_unpinned(
 
 
 def _rejudge_vote(
-    vote: VerifiedRecord[Vote], records: dict[bytes, AnyRecord], governance: Governance, judged: _JudgedCases
+    vote: VerifiedRecord[Vote], records: _Records, governance: Governance, judged: _JudgedCases
 ) -> None:
     """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
     body = vote.body
     if not isinstance(records[body.intent].body, Intent) or not isinstance(records[body.ask].body, Ask):
         raise VerificationError("vote_wrong", "it names no intent, or no ask", vote.id)
-    key = _CaseKey(body.intent, body.ask, body.epoch, body.engine, body.adverse)
+    key = (body.intent, body.ask, body.epoch, body.engine, body.adverse)
     if key not in judged:
         case = case_of(vote, records, governance)
         judgement = judge(case)
         if isinstance(judgement, Fault):
             raise VerificationError("judgement_fault", judgement.code, vote.id)
-        judged[key] = _JudgedCase(case, judgement, vote_body(case, judgement))
+        judged[key] = (case, judgement, vote_body(case, judgement))
     case, judgement, expected = judged[key]
     if encode(msgspec.structs.replace(expected, salt=body.salt)) == vote.record.body_bytes:
         return
@@ -587,17 +548,11 @@ def differences(case: Case, judgement: Judgement, vote: VerifiedRecord[Vote]) ->
     return tuple(
         name
         for name in ("judgements", "adverse", "working", "expires", "engine", "epoch", "scope")
-        if _bytes_of(getattr(body, name)) != _bytes_of(getattr(vote.body, name))
+        if encode({"value": getattr(body, name)}) != encode({"value": getattr(vote.body, name)})
     )
 
 
-def _bytes_of(value: Any) -> bytes:
-    return encode({"value": value})
-
-
-def _describe(
-    record: AnyRecord, records: dict[bytes, AnyRecord], epochs: dict[bytes, EpochState]
-) -> dict[str, str]:
+def _describe(record: AnyRecord, records: _Records, epochs: _Epochs) -> dict[str, str]:
     body = record.body
     described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
     if isinstance(body, Actuation):

@@ -117,10 +117,8 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
     pooled = pool_answers(terms, answers, proof.missing)
     figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
-    _require(
-        figures.digest == version.body.content.digest,
-        "the answers give other figures than the asker has recorded",
-    )
+    recorded = version.body.content.digest
+    _require(figures.digest == recorded, "the answers give other figures than the asker has recorded")
     return PooledReport(report, question, terms, version.id, pooled)
 
 

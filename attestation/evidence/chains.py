@@ -77,12 +77,8 @@ class ChainSearch:
         failures: list[UnsoundError] = []
         for path in self._paths(leaf, 0, gaps):
             try:
-                return Chain(
-                    path,
-                    tuple(
-                        child for child, issuer in pairwise(path) if not self._check_validity(child, issuer)
-                    ),
-                )
+                unlisted = [link for link, issuer in pairwise(path) if not self._check_validity(link, issuer)]
+                return Chain(path, tuple(unlisted))
             except UnsoundError as failure:
                 failures.append(failure)
         raise failures[0] if failures else UnsoundError("chain", gaps[0])
@@ -99,9 +95,8 @@ class ChainSearch:
     def _paths(self, child: Certificate, below: int, gaps: list[str]) -> Iterator[tuple[Certificate, ...]]:
         """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
         most = AUTHORITIES_MAX if self.is_fourth else AUTHORITIES_MAX_OF_THE_THIRD
-        for issuer in [
-            other for other in self.pool.certificates if self._same_name(other.subject, child.issuer)
-        ]:
+        pool = self.pool.certificates
+        for issuer in [other for other in pool if self._same_name(other.subject, child.issuer)]:
             self.step()
             if issuer.key_digest in self.roots:
                 above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
@@ -127,9 +122,7 @@ class ChainSearch:
                     )
                     break
                 yield (child, *path)
-        if not gaps and any(
-            name_text(other.subject) == name_text(child.issuer) for other in self.pool.certificates
-        ):
+        if not gaps and any(name_text(other.subject) == name_text(child.issuer) for other in pool):
             gaps.append(f"{named(child.issuer)} is spelled in two ways in the certificates. {_UPGRADE}")
         gaps.append(
             f"The certificate of the issuer {named(child.issuer)} is missing. Add it as an endorsement."

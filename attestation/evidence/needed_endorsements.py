@@ -26,21 +26,14 @@ def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:
         quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
     report = azure.snp_report(quoted.report) if kind == "snp_vtpm" else quoted.report
     issuers = _issuers(quoted, files) if kind == "tpm2" else None
-    embedded = b"".join(
-        certificate.der for certificate in certificates_in(report[report.find(b"-----BEGIN") :])
-    )
+    embedded = b"".join(x509.der for x509 in certificates_in(report[report.find(b"-----BEGIN") :]))
 
     def serves(document: SignedX509) -> bool:
+        if not isinstance(document, Certificate):
+            return issuers is None or name_text(document.issuer) in issuers
         if issuers is not None:
-            return (
-                name_text(document.subject if isinstance(document, Certificate) else document.issuer)
-                in issuers
-            )
-        return (
-            not isinstance(document, Certificate)
-            or snp.CHIP not in document.extensions
-            or snp.is_of_chip(document, report)
-        )
+            return name_text(document.subject) in issuers
+        return snp.CHIP not in document.extensions or snp.is_of_chip(document, report)
 
     brought: set[Hashable] = set()
     places: list[int] = []

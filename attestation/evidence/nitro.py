@@ -101,12 +101,8 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         raise UnsoundError("signature", "The document is not signed by the key of its certificate.")
     verdict.say("signature", "The document is signed by the key of its certificate.")
     issued = document.timestamp // 1000
-    walk = ChainSearch(
-        CertificatePool((*document.cabundle, *given.endorsements)),
-        {*ROOTS, *given.roots},
-        issued,
-        given.edition,
-    )
+    pool = CertificatePool((*document.cabundle, *given.endorsements))
+    walk = ChainSearch(pool, {*ROOTS, *given.roots}, issued, given.edition)
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
     if given.t - issued > AGE_MAX:
         raise UnsoundError("chain", f"The document is {given.t - issued} s old. It expires after 3 hours.")

@@ -51,12 +51,8 @@ def verify_report(
     if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
         raise UnsoundError("form", "This is not a signed SEV-SNP report of version 2 to 5.")
     verdict.say("form", f"This is a SEV-SNP report of version {version}.")
-    walk = ChainSearch(
-        CertificatePool((*certificates, *given.endorsements)),
-        {*ROOTS, *given.roots},
-        given.t,
-        given.edition,
-    )
+    pool = CertificatePool((*certificates, *given.endorsements))
+    walk = ChainSearch(pool, {*ROOTS, *given.roots}, given.t, given.edition)
     chain = _signing_chain(report, r, s, signer, walk)
     leaf = chain.certificates[0]
     product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
@@ -105,6 +101,11 @@ def is_of_chip(leaf: Certificate, report: bytes) -> bool:
     return not any(chip) or leaf.extensions[CHIP][-64:] in (chip, chip[:8])
 
 
+def _is_of_firmware(leaf: Certificate, report: bytes) -> bool:
+    places = _layout(leaf).items()
+    return all(leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1] for oid, at in places)
+
+
 def _layout(leaf: Certificate) -> dict[str, int]:
     return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
 
@@ -120,14 +121,7 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
     if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
         raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {wanted.hex()}.")
-    leaves = [
-        leaf
-        for leaf in leaves
-        if all(
-            leaf.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1]
-            for oid, at in _layout(leaf).items()
-        )
-    ]
+    leaves = [leaf for leaf in leaves if _is_of_firmware(leaf, report)]
     failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
     if not leaves:
         raise UnsoundError("machine", f"The {signer} is for other firmware. Fetch the current one from AMD.")

@@ -60,9 +60,7 @@ class _Identity(_Json, frozen=True):
     tcb_levels: tuple[_Level, ...] = ()
 
     def describes(self, signer: bytes, flags: bytes) -> bool:
-        return self.mrsigner.lower() == signer.hex() and _matches(
-            flags, self.attributes_mask, self.attributes
-        )
+        return self.mrsigner.lower() == signer.hex() and _fits(flags, self.attributes_mask, self.attributes)
 
 
 class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
@@ -79,6 +77,9 @@ class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
     isvprodid: int = 0
     miscselect: str = ""
     miscselect_mask: str = ""
+
+    def platform(self) -> str:
+        return f"{self.id} {self.fmspc} {self.pce_id}".upper()
 
     def rank(self, t: int) -> tuple[bool, int, datetime]:
         valid = self.issue_date.timestamp() <= t <= self.next_update.timestamp()
@@ -125,17 +126,11 @@ def judge(
     root = chain.root.key
     for certificate in walk.pool.certificates:
         with suppress(UnsoundError):
-            if (
-                common_name(certificate.subject) == _SIGNER
-                and walk.chain(certificate).certificates[1].key == root
-            ):
+            is_signer = common_name(certificate.subject) == _SIGNER
+            if is_signer and walk.chain(certificate).certificates[1].key == root:
                 signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
-    fitting = [
-        stated
-        for stated in statements
-        if f"{(c := stated.content).id} {c.fmspc} {c.pce_id}".upper() == wanted
-    ]
+    fitting = [stated for stated in statements if stated.content.platform() == wanted]
     if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
@@ -149,7 +144,7 @@ def judge(
     fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
     if identity := _newest(fitting, signers, walk, "identity of the quoting enclave", verdict):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
-        selected = _matches(qe[16:20], identity.miscselect_mask, identity.miscselect)
+        selected = _fits(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
             raise UnsoundError("firmware", "The quoting enclave is not the one that Intel describes.")
         _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
@@ -185,7 +180,7 @@ def _newest(
     return None
 
 
-def _matches(value: bytes, mask: str, wanted: str) -> bool:
+def _fits(value: bytes, mask: str, wanted: str) -> bool:
     return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
 
 

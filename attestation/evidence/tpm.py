@@ -145,12 +145,8 @@ def _judge_maker(
     maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:
-            walk = ChainSearch(
-                CertificatePool((*quoted.certificates, *given.endorsements)),
-                given.roots,
-                given.t,
-                given.edition,
-            )
+            pool = CertificatePool((*quoted.certificates, *given.endorsements))
+            walk = ChainSearch(pool, given.roots, given.t, given.edition)
             root = named(walk.chain(leaf).root.subject)
     except UnsoundError as error:
         if error.line.check == "revocation":

@@ -130,15 +130,9 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[CheckLine]:
     versions = list(least)
     if verdict.alias_check is None or ALIAS_CHECK not in map(str.lower, versions):
         return [firmware_line(verdict.firmware, versions)] if verdict.firmware else []
-    done = "has" if verdict.alias_check else "has not"
-    return [
-        firmware_line(verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK]),
-        CheckLine(
-            "firmware",
-            TIER_MAX if verdict.alias_check else 2,
-            f"The machine {done} checked its memory for aliases.",
-        ),
-    ]
+    line = firmware_line(verdict.firmware, [entry for entry in versions if entry.lower() != ALIAS_CHECK])
+    tier, done = (TIER_MAX, "has") if verdict.alias_check else (2, "has not")
+    return [line, CheckLine("firmware", tier, f"The machine {done} checked its memory for aliases.")]
 
 
 def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:

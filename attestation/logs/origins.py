@@ -74,10 +74,8 @@ def signed_checkpoint(data: bytes, certificates: Iterable[NodeCertificate]) -> S
     if named is None or note.text != str(checkpoint) or not checkpoint.size:
         return None
     for certificate in certificates:
-        if (member_of(certificate.node)[:_MEMBER_CHARS], key_id(certificate.key).hex()[:_DIGITS]) == (
-            named[1],
-            named[3],
-        ):
+        signer = member_of(certificate.node)[:_MEMBER_CHARS], key_id(certificate.key).hex()[:_DIGITS]
+        if signer == (named[1], named[3]):
             verifier = Verifier(checkpoint.origin, SIGNS, certificate.key)
             alone = Note(note.text, tuple(line for line in note.lines if line.is_by(verifier))[:1])
             if alone.is_signed_by(verifier):

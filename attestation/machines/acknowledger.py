@@ -54,15 +54,9 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
         record = holdings.peek(adverse_id)
         if record is not None and _takes_something_back(holdings, record):
             owed.append(adverse_id)
-    return tuple(
-        author.write(
-            "acknowledgement",
-            Acknowledgement(salt=NO_SALT),
-            now,
-            subject=tuple(sorted(owed[start : start + SUBJECTS_MAX])),
-        )
-        for start in range(0, len(owed), SUBJECTS_MAX)
-    )
+    body = Acknowledgement(salt=NO_SALT)
+    batches = (sorted(owed[start : start + SUBJECTS_MAX]) for start in range(0, len(owed), SUBJECTS_MAX))
+    return tuple(author.write("acknowledgement", body, now, subject=tuple(batch)) for batch in batches)
 
 
 def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:

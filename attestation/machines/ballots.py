@@ -50,12 +50,11 @@ def may_prepare(statements: BallotStatements, choice: Choice, prepared: Abstract
     """
     if choice.ballot <= statements.last:
         return False
-    if statements.lock is None or statements.lock.epoch == choice.epoch:
+    lock = statements.lock
+    if lock is None or lock.epoch == choice.epoch:
         return True
     return any(
-        statements.lock.ballot < other.ballot < choice.ballot
-        for other in prepared
-        if other.epoch == choice.epoch
+        lock.ballot < other.ballot < choice.ballot for other in prepared if other.epoch == choice.epoch
     )
 
 

@@ -104,9 +104,8 @@ class PendingVoucher:
 
     def lack(self) -> Cause:
         """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
-        absent = sorted(
-            name for name in self.epoch.members.keys() - self.words.keys() if self.declined.get(name) != ""
-        )
+        unsigned = self.epoch.members.keys() - self.words.keys()
+        absent = sorted(name for name in unsigned if self.declined.get(name) != "")
         members = ", ".join(f"{name} ({self.declined.get(name, 'silent')})" for name in absent)
         names = {"coalition": self.epoch.body.coalition_name, "members": members}
         return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
@@ -135,28 +134,19 @@ class Carrier:
 
     def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
         """Check crossings as the other members will. Returns the results by entry."""
-        governance, to, checks = (
-            self.lower.governance(),
-            self.upper.epoch.coalition,
-            dict[bytes, CrossingCheck](),
-        )
+        governance, to = self.lower.governance(), self.upper.epoch.coalition
         if governance is None:
-            return checks
-        checker, destinations = (
-            VoucherChecker(self.lower, governance, self.author.member, now),
-            self._destinations(now),
-        )
+            return {}
+        checker = VoucherChecker(self.lower, governance, self.author.member, now)
+        destinations = self._destinations(now)
+        checks: dict[bytes, CrossingCheck] = {}
         for crossing in crossings:
             objection = checker.objection(crossing, to)
-            agreed = (
-                d
-                for d in destinations
-                if not checker.not_agreeing(crossing.versions, crossing.state.owners, d)
-            )
+            cause = objection.cause if objection else None
             vouchers = tuple(checker.vouchers.values())
-            checks[crossing.entry(to)] = CrossingCheck(
-                crossing, objection.cause if objection else None, frozenset(agreed), vouchers
-            )
+            versions, owners = crossing.versions, crossing.state.owners
+            agreed = [onward for onward in destinations if not checker.not_agreeing(versions, owners, onward)]
+            checks[crossing.entry(to)] = CrossingCheck(crossing, cause, frozenset(agreed), vouchers)
             checker.vouchers.clear()
         return checks
 
@@ -164,12 +154,9 @@ class Carrier:
         """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
         by_member: dict[str, list[Destination]] = {}
         for transition in sorted(self.upper.every(Transition), key=lambda transition: -transition.header.at):
-            if (
-                transition.body.to is not None
-                and transition.body.type == "cross"
-                and now < transition.body.not_after
-            ):
-                wanted = Destination(transition.body.to, transition.body.asset, transition.body.purpose)
+            body = transition.body
+            if body.to is not None and body.type == "cross" and now < body.not_after:
+                wanted = Destination(body.to, body.asset, body.purpose)
                 by_member.setdefault(transition.member, []).append(wanted)
         share = ONWARD_MAX // MEMBERS_MAX
         return {to for member in self.upper.epoch.members for to in by_member.get(member, [])[:share]}
@@ -198,15 +185,14 @@ class Carrier:
         member, lower = self.author.member, self.lower.epoch.coalition
         sound = {entry: check for entry, check in looked.items() if check.objection is None}
         held = vouchers_for(self.upper, ((member, lower, entry) for entry in sound), now)
-        statements = {entry: voucher.record.body.statement for (_, _, entry), voucher in held.items()}
         batches = list(_batches(sound))
         if len({voucher.record.id for voucher in held.values()}) <= len(batches) + SMALL_MAX:
-            fresh = (
-                entry
-                for entry, statement in statements.items()
-                if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward)
-            )
-            batches = list(_batches({entry: sound[entry] for entry in sound.keys() - set(fresh)}))
+            due = dict(sound)
+            for (_, _, entry), voucher in held.items():
+                statement = voucher.record.body.statement
+                if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward):
+                    del due[entry]
+            batches = list(_batches(due))
         return [self._pending_voucher(batch, now) for batch in batches]
 
     def _pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
@@ -216,10 +202,8 @@ class Carrier:
         to, member = self.upper.epoch.coalition, self.author.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
         below = within(ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers})
-        crossings, records = (
-            tuple(check.crossing for check in batch.values()),
-            sorted(r.encoded() for r in below),
-        )
+        crossings = tuple(check.crossing for check in batch.values())
+        records = sorted(record.encoded() for record in below)
         return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
 
     def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
@@ -254,9 +238,8 @@ def _batches(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, Cros
     batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
     for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
         more, larger = len(check.crossing.versions), len(encode(check.crossing))
-        if batch and (
-            check.onward != onward or versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
-        ):
+        is_full = versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
+        if batch and (check.onward != onward or is_full):
             yield batch
             batch, versions, size = {}, 0, 0
         batch[entry], onward, versions, size = check, check.onward, versions + more, size + larger

@@ -30,9 +30,8 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
         if governance is None or record is None or voucher is None:
             continue
         if against := holdings.adverse_about({record.id, record.body.statement.epoch}):
-            relied = {
-                part.id: part for part in (record, *holdings.get_all(record.body.epochs, RecognisedEpoch))
-            }
+            epochs = holdings.get_all(record.body.epochs, RecognisedEpoch)
+            relied = {part.id: part for part in (record, *epochs)}
             speakers = ReportingRights(governance.epoch, governance.taxonomy)
             if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
                 continue

@@ -88,12 +88,6 @@ class VoucherEntry(NamedTuple):
     id: bytes
 
 
-class _Arrival(NamedTuple):
-    record: SignedRecord
-    source: str
-    verified_before: bool
-
-
 def require_rules(record: AnyRecord) -> None:
     """Reject a policy whose rules do not compile, like any other malformed record.
 
@@ -333,8 +327,7 @@ class Holdings:
 
     def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:
         """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
-        record_id = self._by_body.get((kind, digest))
-        return self.get(record_id) if record_id is not None else None
+        return self.get(self._by_body.get((kind, digest)))
 
     def _body_of(self, form: type[B], digest: bytes) -> B | None:
         record = self.with_body(KIND_OF[form], digest)
@@ -364,7 +357,7 @@ class Holdings:
         admitted: list[AnyRecord] = []
         parked: list[SignedRecord] = []
         rejected: list[tuple[SignedRecord, VerificationError | DecodeError]] = []
-        queue = deque(_Arrival(record, source, verified_before) for record in records)
+        queue = deque((record, source, verified_before) for record in records)
         while queue:
             record, sender, was_verified = queue.popleft()
             if self.peek(record.id) is not None:
@@ -392,7 +385,7 @@ class Holdings:
             if isinstance(verified.body, NodeCertificate | Credential):
                 self.directory.admit(verified)
                 for unparked, its_sender in self._parking.unpark(verified.id):
-                    queue.append(_Arrival(unparked, its_sender, verified_before=False))
+                    queue.append((unparked, its_sender, False))
         admitted_ids = {record.id for record in admitted}
         still_parked = tuple(record for record in parked if record.id not in admitted_ids)
         return Admission(tuple(admitted), still_parked, tuple(rejected))
@@ -595,12 +588,8 @@ class Holdings:
 
     def remarks_on(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
         """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
-        comment_ids = sorted(
-            comment_id
-            for member in self.epoch.members
-            for comment_id in self._comment_ids.get((subject, member), ())
-        )
-        return only(Comment, map(self.peek, comment_ids))
+        by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
+        return only(Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids)))
 
     def _may_take_back(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
         target = self.get(subject)
@@ -649,16 +638,12 @@ class Holdings:
         if slot is None:
             return ()
         rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
-        return tuple(rival for rival in map(self.get, rival_ids) if rival is not None)
+        return tuple(self.get_all(rival_ids, Form))
 
     def second_runs(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
         """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
-        others = [other for other in map(self.get, self.launches.others(intent)) if other is not None]
-
-        def reuses_ticket(other: AnyRecord) -> bool:
-            return any(is_second_run(intent, other, ticket) for ticket in tickets)
-
-        return tuple(filter(reuses_ticket, others))
+        others = self.get_all(self.launches.others(intent), Form)
+        return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
 
     def _versions_in(self, slot: Slot) -> set[bytes]:
         """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
@@ -699,5 +684,4 @@ class Holdings:
         return self._held_about(subject)
 
     def _held_about(self, subject: bytes) -> tuple[AnyRecord, ...]:
-        records = (self.get(record_id) for record_id in sorted(self._about.get(subject, ())))
-        return tuple(record for record in records if record is not None)
+        return tuple(self.get_all(sorted(self._about.get(subject, ())), Form))

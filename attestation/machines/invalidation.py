@@ -72,11 +72,6 @@ class VersionFindings:
     codes: frozenset[str] = frozenset()
     marked: bool = False
 
-    @property
-    def reaches_on(self) -> bool:
-        """Whether versions that were made from this version are to be marked."""
-        return bool(self.codes) or self.marked
-
 
 def against(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
     """The findings against a version that count now; None if they cannot be weighed yet.
@@ -120,11 +115,8 @@ def weighed(holdings: Holdings, version: VersionRecord, now: int) -> AdverseEffe
 def taken_back(holdings: Holdings, made: AnyRecord) -> frozenset[str]:
     """The outcomes with which a writer has taken its version back: `rolled_back` or `quarantined`. Otherwise empty."""
     adverse = holdings.adverse_about({made.id})
-    return frozenset(
-        r.header.outcome
-        for r in adverse
-        if r.header.kind == "actuation" and r.member == made.member and r.header.outcome
-    )
+    own = (record for record in adverse if record.header.kind == "actuation" and record.member == made.member)
+    return frozenset(record.header.outcome for record in own if record.header.outcome)
 
 
 def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
@@ -142,9 +134,12 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     version = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
     if version is None or "rolled_back" not in taken_back(holdings, version):
         return newest
-    return next(
-        (before.id for before in versions_before(holdings, version) if not taken_back(holdings, before)), None
-    )
+    before = _standing_before(holdings, version)
+    return before.id if before is not None else None
+
+
+def _standing_before(holdings: Holdings, version: VersionRecord) -> VersionRecord | None:
+    return next((old for old in versions_before(holdings, version) if not taken_back(holdings, old)), None)
 
 
 def versions_before(holdings: Holdings, version: VersionRecord) -> Iterator[VersionRecord]:
@@ -224,18 +219,14 @@ def _can_roll_back(
     if version.header.realm in APART or permitted is None or not permitted.group.reversible:
         return False
     withheld = set(permitted.columns_withheld(holdings.get))
-    for before in versions_before(holdings, version):
-        if not taken_back(holdings, before):
-            return is_cleared(before) and _keeps_to_permit(before, version, withheld)
-    return False
+    before = _standing_before(holdings, version)
+    return before is not None and is_cleared(before) and _keeps_to_permit(before, version, withheld)
 
 
 def _keeps_to_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
-    kept, wanted = (
-        state.restrictions if (state := version.header.governance) is not None else ()
-        for version in (before, later)
-    )
+    kept = before.header.governance.restrictions if before.header.governance is not None else ()
+    wanted = later.header.governance.restrictions if later.header.governance is not None else ()
     if not all(any(is_as_strict(one, other) for one in kept) for other in wanted):
         return False
     return withheld.isdisjoint(before.body.content.columns)
@@ -323,11 +314,9 @@ def _cause_of(observation: AnyRecord) -> Soundness:
 
 def soundness(holdings: Holdings, version: bytes, now: int) -> Soundness:
     """The state of a version now."""
-    return (
-        Soundness.OUT_OF_DATE
-        if out_of_date(holdings, version, now)
-        else Soundness(is_wrong(holdings, version, now))
-    )
+    if out_of_date(holdings, version, now):
+        return Soundness.OUT_OF_DATE
+    return Soundness.WRONG if is_wrong(holdings, version, now) else Soundness.SOUND
 
 
 def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
@@ -339,13 +328,10 @@ def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
     if record is None:
         return False
     findings = against(holdings, record, now)
-    return findings is not None and findings.reaches_on
+    return findings is not None and (bool(findings.codes) or findings.marked)
 
 
 def _marks_by(holdings: Holdings, author: Author, version: bytes) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
-    return [
-        r
-        for r in only(Observation, holdings.adverse_about({version}))
-        if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED
-    ]
+    held = only(Observation, holdings.adverse_about({version}))
+    return [r for r in held if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED]

@@ -131,9 +131,8 @@ class EpochDrafts:
             VerificationError, DecodeError: the record could not follow the newest epoch, or no member has drafted it.
         """
         newest, known = self._holdings.newest, self._drafts.get(record.id)
-        if known is not None and {s.key for s in record.signatures} <= {
-            s.key for s in known.record.signatures
-        }:
+        keys = {signature.key for signature in record.signatures}
+        if known is not None and keys <= {signature.key for signature in known.record.signatures}:
             return False
         follow(newest, record)
         member = record.header.member
@@ -199,7 +198,7 @@ class EpochDrafts:
             draft = ready.get(choice.epoch)
             if draft is None or not may_prepare(stated, choice, prepared):
                 continue
-            if self._is_prepared(choice.epoch) or self._is_wanted(draft, now):
+            if any(other.epoch == choice.epoch for other in prepared) or self._is_wanted(draft, now):
                 return self._sign_choice(voice, "prepare", choice, now)
         return None
 
@@ -270,9 +269,6 @@ class EpochDrafts:
             return prepared.epoch
         return next((i for i, draft in ready.items() if self._is_wanted(draft, now)), None)
 
-    def _is_prepared(self, epoch: bytes) -> bool:
-        return any(choice.epoch == epoch for choice in self._holdings.ballots.prepared)
-
     def _is_wanted(self, draft: Draft, now: int) -> bool:
         """Whether a draft may still be chosen: its author has not withdrawn it, and its time is not over."""
         proposal = proposal_of(self._holdings, draft.verified)
@@ -281,13 +277,7 @@ class EpochDrafts:
     def _sign_choice(self, voice: tuple[Signer, bytes], kind: str, choice: Choice, now: int) -> SignedRecord:
         signer, certificate = voice
         form = Commit if kind == "commit" else Prepare
-        body = form(
-            salt=NO_SALT,
-            previous=self._holdings.epoch.id,
-            ballot=choice.ballot,
-            epoch=choice.epoch,
-            certificate=certificate,
-        )
+        body = form(NO_SALT, self._holdings.epoch.id, choice.ballot, choice.epoch, certificate)
         return replace(self._author, signer=signer).write(kind, body, now, subject=(choice.epoch,))
 
 

@@ -42,11 +42,8 @@ def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Node
         absent = record.member in holdings.epoch.members and record.member not in served
         if absent and is_rooted(record, holdings):
             newest[record.body.node] = record
-    return [
-        record
-        for record in newest.values()
-        if record.body.not_after <= now and not _is_taken_back(record, holdings, now)
-    ]
+    ended = (record for record in newest.values() if record.body.not_after <= now)
+    return [record for record in ended if not _is_taken_back(record, holdings, now)]
 
 
 def former_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:

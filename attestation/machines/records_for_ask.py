@@ -123,9 +123,7 @@ def gather(
             for record in certificate_of(actuation_id, holdings):
                 take(record)
         lineage = {}
-    states = (
-        version.header.governance for i in inputs if (version := holdings.get(i, Actuation)) is not None
-    )
+    states = (version.header.governance for version in holdings.get_all(inputs, Actuation))
     owners = {owner for state in states if state is not None for owner in state.owners}
     for record in holdings.every(OwnerPolicy):
         if record.member in owners and not holdings.state.successors(record):
@@ -157,7 +155,9 @@ def _helpful(
     t: int,
 ) -> list[AnyRecord]:
     """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on."""
-    about = _observations((intent.id,), holdings)
+    observations = only(Observation, holdings.about(intent.id))
+    # Declined approvals inform people, and are no evidence.
+    about = [record for record in observations if not record.is_adverse() and record.body.claim != DECLINED]
     transitions = [
         record
         for record in transitions_in(holdings, intent.body)
@@ -220,11 +220,9 @@ def _within_adverse_limit(
     kept: list[AnyRecord] = []
     for record in {record.id: record for record in records}.values():
         looked_at[record.member] += 1
-        names = (
-            _adverse_count(record, intent, holdings, t)
-            if looked_at[record.member] <= RELIED_MAX
-            else room + 1
-        )
+        if looked_at[record.member] > RELIED_MAX:
+            continue
+        names = _adverse_count(record, intent, holdings, t)
         if names <= room:
             room -= names
             kept.append(record)
@@ -233,7 +231,7 @@ def _within_adverse_limit(
 
 def _adverse_count(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: int) -> int:
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
-    links = chain_of(record.authority, holdings) if record.authority is not None else []
+    links = chain_of(record.authority, holdings)
     rivals = sum(len(holdings.state.rivals(link)) for link in (record, *links))
     authority = holdings.get(record.authority)
     relied = {part.id: part for part in (record, authority, *links) if part is not None}
@@ -256,7 +254,7 @@ def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: Holdings
     later: list[AnyRecord] = []
     for record in {record.id: record for record in records}.values():
         whole = [record]
-        if record.authority is not None and record.role == "subject":
+        if record.role == "subject":
             whole += chain_of(record.authority, holdings)
         used[record.member] = used.get(record.member, 0) + len(whole)
         (first if used[record.member] <= share else later).extend(whole)
@@ -284,11 +282,8 @@ def _endorsements(
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
     kinds = {body.type for body in _evidence(chosen)} - {"software"}
     authors = {intent.member, *holdings.epoch.body.publishers}
-    held = [
-        record
-        for record in (holdings.every(Endorsement) if kinds else ())
-        if record.member in authors and record.body.type in kinds and t < record.body.not_after
-    ]
+    published = holdings.every(Endorsement) if kinds else ()
+    held = [r for r in published if r.member in authors and r.body.type in kinds and t < r.body.not_after]
     held.sort(key=lambda record: record.header.at, reverse=True)
     if len(held) <= ENDORSEMENTS_MAX:
         return held
@@ -301,13 +296,8 @@ def _endorsements(
 
 def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) -> bool:
     """Whether one of some records is an approval under a credential that this member has set aside."""
-    headers = (record.header for record in records)
-    return any(
-        header.outcome == "approved"
-        and header.authority is not None
-        and holdings.sets_aside(header.authority)
-        for header in headers
-    )
+    credentials = (record.header.authority for record in records if record.header.outcome == "approved")
+    return any(credential is not None and holdings.sets_aside(credential) for credential in credentials)
 
 
 def chain_of(credential: bytes | None, holdings: Holdings) -> list[VerifiedRecord[Credential]]:
@@ -345,19 +335,6 @@ def transitions_in(holdings: Holdings, intent: Intent) -> list[VerifiedRecord[Tr
         record
         for record in holdings.every(Transition)
         if any(pattern_matches(record.body.asset, group.asset) for group in intent.classes)
-    ]
-
-
-def _observations(subjects: Iterable[bytes], holdings: Holdings) -> list[VerifiedRecord[Observation]]:
-    """The favourable observations about some records.
-
-    Declined approvals are left out: they inform people, and are no evidence.
-    """
-    return [
-        record
-        for subject in subjects
-        for record in only(Observation, holdings.about(subject))
-        if not record.is_adverse() and record.body.claim != DECLINED
     ]
 
 

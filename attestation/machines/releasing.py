@@ -22,10 +22,10 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.lineage import transitions_for, was_member
 from comity.attestation.judgement.reviews import is_person
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import out_of_date, taken_back, versions_before
+from comity.attestation.machines.invalidation import VersionRecord, out_of_date, taken_back, versions_before
 from comity.attestation.machines.pooling import approvals_under, offer_behind
 from comity.attestation.machines.records_for_ask import chain_of
-from comity.attestation.policy.releases import EVERYBODY, Releasable, checks_versions, releasable
+from comity.attestation.policy.releases import EVERYBODY, checks_versions, releasable
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition
 from comity.protocol.bodies.governance import Policy, Suspension
 from comity.protocol.pooling.records import LET_GO
@@ -102,10 +102,8 @@ def release(
     Args:
         approvals: the approvals of the version itself on which the copy rests.
     """
-    named = {
-        f"approval_{number}": approval.hex()
-        for number, approval in enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
-    }
+    numbered = enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
+    named = {f"approval_{number}": approval.hex() for number, approval in numbered}
     body = Observation(salt=NO_SALT, claim=claim, parameters={MEMBER: member, **named})
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
 
@@ -117,32 +115,29 @@ def approvals_named(copy: Observation) -> list[str]:
 
 def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
-    for record in holdings.about(made.id):
+    for record in only(Observation, holdings.about(made.id)):
         if record.member == made.member and record.header.outcome == "observed" and _is_for(record, member):
             return record.id
     return None
 
 
-def back_to_copy(
-    holdings: Holdings, newest: VerifiedRecord[Actuation], member: str
-) -> list[VerifiedRecord[Actuation]]:
+def back_to_copy(holdings: Holdings, newest: VersionRecord, member: str) -> list[VersionRecord]:
     """The versions from one back to the newest that a member can have. Empty if it has none.
 
     Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
     """
     if member == newest.member or not _needs_own_approval(holdings, newest, member):
         return [newest]
-    versions: list[VerifiedRecord[Actuation]] = []
+    versions: list[VersionRecord] = []
     for version in chain([newest], versions_before(holdings, newest)):
         versions.append(version)
-        if released(holdings, version, member) is not None and "rolled_back" not in taken_back(
-            holdings, version
-        ):
+        was_copied = released(holdings, version, member) is not None
+        if was_copied and "rolled_back" not in taken_back(holdings, version):
             return versions
     return []
 
 
-def _needs_own_approval(holdings: Holdings, version: VerifiedRecord[Actuation], member: str) -> bool:
+def _needs_own_approval(holdings: Holdings, version: VersionRecord, member: str) -> bool:
     """Whether a member gets a version only with an approval of its own, by the policy here or by the writer's word.
 
     Another coalition of the writer may ask for it. A version exists just before its store says that it waits, so the
@@ -158,11 +153,11 @@ def _needs_own_approval(holdings: Holdings, version: VerifiedRecord[Actuation], 
     )
 
 
-def _with_previous(holdings: Holdings, version: VerifiedRecord[Actuation]) -> list[VerifiedRecord[Actuation]]:
+def _with_previous(holdings: Holdings, version: VersionRecord) -> list[VersionRecord]:
     return [version, *holdings.get_all([version.body.previous], Actuation)]
 
 
-def words_on_waiting(holdings: Holdings, newest: VerifiedRecord[Actuation]) -> Iterator[AnyRecord]:
+def words_on_waiting(holdings: Holdings, newest: VersionRecord) -> Iterator[AnyRecord]:
     """The records by which a reader knows that a version, or the one before it, has waited."""
     for version in _with_previous(holdings, newest):
         for record in only(Observation, holdings.about(version.id)):
@@ -183,7 +178,7 @@ def recipients(holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO)
 
 
 def answers(
-    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation], member: str, t: int
+    holdings: Holdings, governance: Governance, made: VersionRecord, member: str, t: int
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
 
@@ -194,10 +189,8 @@ def answers(
         if observation.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
             stands, then = _stands(holdings, observation, t), observation.header.at
         elif observation.header.outcome == "approved" and _is_for(observation, member):
-            stands, then = (
-                observation.body.shown == made.body.content.digest and _is_in_force(holdings, observation, t),
-                t,
-            )
+            is_same_content = observation.body.shown == made.body.content.digest
+            stands, then = is_same_content and _is_in_force(holdings, observation, t), t
         else:
             continue
         if stands and observation.role == "subject":
@@ -205,11 +198,7 @@ def answers(
 
 
 def classes_for_version(
-    holdings: Holdings,
-    governance: Governance,
-    credential: bytes | None,
-    version: VerifiedRecord[Actuation],
-    t: int,
+    holdings: Holdings, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
     """The classes in which a credential may approve one version. Only people of the writer's organization may."""
     held = Chain(tuple(chain_of(credential, holdings)))
@@ -218,7 +207,7 @@ def classes_for_version(
 
 
 def lacking(
-    holdings: Holdings, governance: Governance, version: VerifiedRecord[Actuation], member: str, t: int
+    holdings: Holdings, governance: Governance, version: VersionRecord, member: str, t: int
 ) -> ReleaseNeeds:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count."""
     if out_of_date(holdings, version.id, t):
@@ -229,44 +218,30 @@ def lacking(
     if state is None or not (of_answer or any(policy.releases for policy in policies)):
         return ReleaseNeeds()
     # A version is also released as what its asset is today.
-    today = (
-        rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(version.body.asset))
-    )
+    today = (rule.data_class for rule in governance.rules_for(version.body.asset))
     classes = tuple(sorted({*state.data_classes, *today}))
     terms = releasable(policies, msgspec.structs.replace(state, data_classes=classes), member)
-    terms = Releasable(
-        terms.withheld,
-        tuple(sorted({*terms.approvals, *of_answer})),
-        tuple(sorted({*terms.each_version, *of_answer})),
-    )
-    heard = [
-        record
-        for record in agreements(holdings, holdings.about(subject_of(version.body.asset)), t)
-        if _is_for(record, member)
-    ]
+    needed = tuple(sorted({*terms.approvals, *of_answer}))
+    each_version = tuple(sorted({*terms.each_version, *of_answer}))
+    about_asset = holdings.about(subject_of(version.body.asset))
+    heard = [record for record in agreements(holdings, about_asset, t) if _is_for(record, member)]
     people = (record.authority for record in heard if record.role == "subject")
     approved = {
         name for person in people for name in _approver_classes(holdings, governance, person, version, t)
     }
-    approved -= set(terms.each_version)
-    for record, names in answers(holdings, governance, version, member, t) if terms.each_version else ():
+    approved -= set(each_version)
+    for record, names in answers(holdings, governance, version, member, t) if each_version else ():
         approved.update(names if record.body.claim == RELEASED_TO else ())
     agreed = {record.member for record in heard if _is_of_organization(governance, record)}
     transitions = _transitions(holdings, version.body.asset, state.purpose, t)
-    agreed |= {record.member for record in transitions if record.body.type == "release"} | {
-        version.member,
-        member,
-    }
+    agreed |= {record.member for record in transitions if record.body.type == "release"}
+    not_agreed = (owner for owner in state.owners if owner not in {*agreed, version.member, member})
     return ReleaseNeeds(
         withheld=terms.withheld,
-        approvals=tuple(name for name in terms.approvals if name not in approved),
-        owners=tuple(
-            owner
-            for owner in state.owners
-            if owner not in agreed and was_member(governance.epochs.values(), owner)
-        ),
-        needed=terms.approvals,
-        each_version=terms.each_version,
+        approvals=tuple(name for name in needed if name not in approved),
+        owners=tuple(owner for owner in not_agreed if was_member(governance.epochs.values(), owner)),
+        needed=needed,
+        each_version=each_version,
     )
 
 
@@ -275,11 +250,8 @@ def agreements(
 ) -> Iterator[VerifiedRecord[Observation]]:
     """Those of the records that agree to copies at t."""
     for observation in only(Observation, records):
-        if (
-            observation.body.claim == RELEASED_TO
-            and observation.header.outcome == "approved"
-            and _is_in_force(holdings, observation, t)
-        ):
+        agrees = observation.body.claim == RELEASED_TO and observation.header.outcome == "approved"
+        if agrees and _is_in_force(holdings, observation, t):
             yield observation
 
 
@@ -295,18 +267,14 @@ def has_results(holdings: Holdings) -> bool:
 
 
 def may_let_go(
-    holdings: Holdings,
-    governance: Governance,
-    credential: bytes | None,
-    answer: VerifiedRecord[Actuation],
-    t: int,
+    holdings: Holdings, governance: Governance, credential: bytes | None, answer: VersionRecord, t: int
 ) -> bool:
     """Whether a person may approve an answer: in a class that its offer asks for, or in any if it asks for none."""
     classes = set(classes_for_version(holdings, governance, credential, answer, t))
     return bool(classes.intersection(approvals_under(holdings, offer_behind(holdings, answer)) or classes))
 
 
-def is_let_go(holdings: Holdings, governance: Governance, answer: VerifiedRecord[Actuation], t: int) -> bool:
+def is_let_go(holdings: Holdings, governance: Governance, answer: VersionRecord, t: int) -> bool:
     """Whether an officer lets the figures of an answer go that earlier answers hold back."""
     for record in only(Observation, holdings.about(answer.id)):
         if (record.body.claim, record.header.outcome, record.role) != (LET_GO, "approved", "subject"):
@@ -318,13 +286,8 @@ def is_let_go(holdings: Holdings, governance: Governance, answer: VerifiedRecord
     return False
 
 
-def _is_for(record: AnyRecord, member: str) -> bool:
-    body = record.body
-    return (
-        isinstance(body, Observation)
-        and body.claim == RELEASED_TO
-        and body.parameters.get(MEMBER) in (member, EVERYBODY)
-    )
+def _is_for(record: VerifiedRecord[Observation], member: str) -> bool:
+    return record.body.claim == RELEASED_TO and record.body.parameters.get(MEMBER) in (member, EVERYBODY)
 
 
 def _is_in_force(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> bool:
@@ -349,11 +312,7 @@ def _is_of_organization(governance: Governance, record: AnyRecord) -> bool:
 
 
 def _approver_classes(
-    holdings: Holdings,
-    governance: Governance,
-    credential: bytes | None,
-    version: VerifiedRecord[Actuation],
-    t: int,
+    holdings: Holdings, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
     """The classes of authority for which a credential approves. Nobody approves copies of their own work."""
     state, intent = version.header.governance, holdings.get(version.body.intent, Intent)
@@ -375,20 +334,14 @@ def _transitions(
 ) -> Iterator[VerifiedRecord[Transition]]:
     """The transitions that hold for an asset at t."""
     by_id = {record.id: record for record in holdings.every(Transition)}
-    return (
-        record
-        for record in transitions_for(asset, purpose, by_id, holdings.epoch, t)
-        if _stands(holdings, record, t)
-    )
+    applying = transitions_for(asset, purpose, by_id, holdings.epoch, t)
+    return (record for record in applying if _stands(holdings, record, t))
 
 
 def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
     """Whether an owner agrees at t that its data cross into another coalition, into all assets of a pattern."""
-    covering = (
-        record
-        for record in _transitions(holdings, asset, purpose, t)
-        if pattern_within(asset, record.body.asset)
-    )
-    return any(
-        (record.member, record.body.type, record.body.to) == (owner, "cross", to) for record in covering
-    )
+    for record in _transitions(holdings, asset, purpose, t):
+        body = record.body
+        if pattern_within(asset, body.asset) and (record.member, body.type, body.to) == (owner, "cross", to):
+            return True
+    return False

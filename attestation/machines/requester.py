@@ -428,9 +428,8 @@ class Requester:
         if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
         sent = tracked.resent.setdefault(event.member, set())
-        wanted, _ = lineage_of(
-            (record_id for record_id in event.missing if record_id not in sent), self._holdings.get
-        )
+        unsent = (record_id for record_id in event.missing if record_id not in sent)
+        wanted, _ = lineage_of(unsent, self._holdings.get)
         if not wanted:
             tracked.declined[event.member] = event.code
             return self._conclude(now, tracked)
@@ -497,12 +496,9 @@ class Requester:
         has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
         if has_suspect_vote:
             # A false vote does no harm to a claim. But no bundle with it can be judged again.
-            without_suspects = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
-            if (
-                isinstance(without_suspects, PermittedByQuorum)
-                and without_suspects.claims == permitted.claims
-            ):
-                permitted = without_suspects
+            honest = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
+            if isinstance(honest, PermittedByQuorum) and honest.claims == permitted.claims:
+                permitted = honest
             elif not is_final:
                 return ()
             elif silent and now < tracked.asked_at + BETTER_VOTES_S:
@@ -586,9 +582,8 @@ class Requester:
         if lacks_votes or self._own_vote_refuses(tracked):
             # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
             # itself. If all members answered, only news can change the result.
-            may_vote_soon = (
-                not _BRIEF_DECLINES.isdisjoint(tracked.declined.values()) or tracked.lacks_lineage()
-            )
+            is_briefly_away = not _BRIEF_DECLINES.isdisjoint(tracked.declined.values())
+            may_vote_soon = is_briefly_away or tracked.lacks_lineage()
             if may_vote_soon and tracked.hurries < HURRIES_MAX:
                 # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
                 # votes on an ask that is sent a few seconds later.

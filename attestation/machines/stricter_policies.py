@@ -17,7 +17,7 @@ from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.inherited_classes import labels_of
 from comity.attestation.judgement.lineage import owner_policies
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import is_as_strict
+from comity.attestation.machines.invalidation import VersionRecord, is_as_strict
 from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import (
@@ -40,9 +40,7 @@ from comity.protocol.writing.spelling import column_as_written
 from comity.protocol.writing.verified import VerifiedRecord
 
 
-def columns_withheld(
-    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation]
-) -> tuple[str, ...]:
+def columns_withheld(holdings: Holdings, governance: Governance, made: VersionRecord) -> tuple[str, ...]:
     """The columns of a version that policies withhold, and that those of its time did not withhold.
 
     The rules see the step that made the version, its purpose and its governance state. Approvals, reviews, a ticket and
@@ -71,22 +69,17 @@ def columns_withheld(
 
 
 def _withheld(
-    holdings: Holdings,
-    governance: Governance,
-    version: VerifiedRecord[Actuation],
-    intent: VerifiedRecord[Intent],
+    holdings: Holdings, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
     """The columns of a version that any policy of a governance withholds."""
-    outcomes = (
-        _outcomes(holdings, governance, version, intent, ()) if governance.governs(version.body.asset) else ()
-    )
-    return _columns_outside(outcomes, version)
+    if not governance.governs(version.body.asset):
+        return set()
+    return _columns_outside(_outcomes(holdings, governance, version, intent, ()), version)
 
 
-def _columns_outside(outcomes: Iterable[Outcome], version: VerifiedRecord[Actuation]) -> set[str]:
-    return {
-        name for outcome in outcomes for name in columns_outside(outcome.extent, version.body.content.columns)
-    }
+def _columns_outside(outcomes: Iterable[Outcome], version: VersionRecord) -> set[str]:
+    columns = version.body.content.columns
+    return {name for outcome in outcomes for name in columns_outside(outcome.extent, columns)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +94,7 @@ class StricterRules:
 def stricter_since(
     holdings: Holdings,
     governance: Governance,
-    version: VerifiedRecord[Actuation],
+    version: VersionRecord,
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
 ) -> StricterRules:
@@ -127,10 +120,7 @@ def stricter_since(
 
 
 def would_withhold(
-    holdings: Holdings,
-    governance: Governance,
-    version: VerifiedRecord[Actuation],
-    intent: VerifiedRecord[Intent],
+    holdings: Holdings, governance: Governance, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> bool:
     """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
     outcomes = _outcomes(holdings, governance, version, intent, ())
@@ -140,10 +130,7 @@ def would_withhold(
 
 
 def _no_longer_listed(
-    governance: Governance,
-    earlier: Governance | None,
-    version: VerifiedRecord[Actuation],
-    intent: VerifiedRecord[Intent],
+    governance: Governance, earlier: Governance | None, version: VersionRecord, intent: VerifiedRecord[Intent]
 ) -> set[str]:
     """The columns that a policy's list of columns leaves out today. It stands in for those that no step declares."""
 
@@ -158,9 +145,8 @@ def _no_longer_listed(
 
 def columns_listed(governance: Governance, asset: str) -> tuple[str, ...]:
     """The columns that signed policy lists for an asset. An output has them if its definition declares none."""
-    for bundle in governance.bundles:
-        rule = bundle.rule_for(asset)
-        if rule is not None and rule.columns:
+    for rule in governance.rules_for(asset):
+        if rule.columns:
             return tuple(column.name for column in rule.columns)
     return ()
 
@@ -169,7 +155,7 @@ def _refuses(outcomes: Iterable[Outcome]) -> bool:
     return any(outcome.mode is Mode.REFUSE for outcome in outcomes)
 
 
-def _by_column(outcome: Outcome, version: VerifiedRecord[Actuation]) -> Iterator[Obligation]:
+def _by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
     """The obligations without their periods, and a replacement once for each column that the version has."""
     present = {column_as_written(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
@@ -216,29 +202,22 @@ def owners_with_new_rules(
 def _outcomes(
     holdings: Holdings,
     governance: Governance,
-    version: VerifiedRecord[Actuation],
+    version: VersionRecord,
     intent: VerifiedRecord[Intent],
     owners: Iterable[VerifiedRecord[OwnerPolicy]],
 ) -> list[Outcome]:
     """The outcomes for a version of all policies of a governance, and of some owners' rules."""
-    bundles, state = governance.bundles, version.header.governance
+    bundles, asset, state = governance.bundles, version.body.asset, version.header.governance
     if state is None:
         return []
-    classing = next(
-        (bundle for bundle in bundles if bundle.rule_for(version.body.asset) is not None), bundles[0]
-    )
+    classing = next((bundle for bundle in bundles if bundle.rule_for(asset) is not None), bundles[0])
     to_evaluate = [(bundle.rules, bundle) for bundle in bundles]
     to_evaluate += [(compile_rules(rules.body.rules), classing) for rules in owners if rules.body.rules]
     outcomes = (
         evaluate(rules, _request(holdings, governance, bundle, version, intent, state))
         for rules, bundle in to_evaluate
     )
-    notes = [
-        note
-        for group in intent.body.classes
-        if group.asset == version.body.asset
-        for note in group.column_notes
-    ]
+    notes = [note for group in intent.body.classes if group.asset == asset for note in group.column_notes]
     return [with_copies(outcome, notes) for outcome in outcomes if not isinstance(outcome, PolicyFault)]
 
 
@@ -246,7 +225,7 @@ def _request(
     holdings: Holdings,
     governance: Governance,
     bundle: CompiledPolicy,
-    version: VerifiedRecord[Actuation],
+    version: VersionRecord,
     intent: VerifiedRecord[Intent],
     state: GovernanceState,
 ) -> PolicyRequest:
@@ -257,9 +236,8 @@ def _request(
     classes = tuple(sorted(entry.name for entry in governance.taxonomy.classes))
     code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
     if governance.edition >= Edition.FOURTH:
-        code = AssumedNeeds(reviews=frozenset((name, "") for name in classes)).reviewed(
-            version.member, state.owners
-        )
+        assumed = AssumedNeeds(reviews=frozenset((name, "") for name in classes))
+        code = assumed.reviewed(version.member, state.owners)
     rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
     classed = {column.name: column.column_class for column in rule.columns} if rule is not None else {}
     return PolicyRequest(

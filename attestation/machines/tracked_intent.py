@@ -158,24 +158,17 @@ class News:
 
     def concerns(self, tracked: TrackedIntent) -> bool:
         """Whether the records may change what an ask for this intent relies on, or what counts against it."""
-        return (
-            len(self._keys) > KEYS_MAX
-            or not self._keys.isdisjoint(tracked.considered)
-            or not self._keys.isdisjoint(tracked.awaited)
-            or any(
-                pattern_matches(p, group.asset)
-                for p in self._patterns
-                for group in tracked.intent.body.classes
-            )
-        )
+        if len(self._keys) > KEYS_MAX:
+            return True
+        if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.awaited):
+            return True
+        groups = tracked.intent.body.classes
+        return any(pattern_matches(pattern, group.asset) for pattern in self._patterns for group in groups)
 
 
 def pause_after(asks: int) -> float:
     """The pause after the next ask that is not answered, if this number of asks came before it."""
-    pause: float = ASK_BACKOFF_S_MIN
-    for _ in range(min(asks, ASKS_PER_INTENT_MAX)):
-        pause = min(pause * 2, ASK_BACKOFF_S_MAX)
-    return pause
+    return min(ASK_BACKOFF_S_MIN << min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
 
 
 def some_of(waiting: list[TrackedIntent]) -> list[TrackedIntent]:

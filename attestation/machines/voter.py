@@ -15,7 +15,7 @@ Laws:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -173,10 +173,9 @@ class Voter:
                 return (Decline(ask.id, "asked_twice", "another ask for this intent and t was answered"),)
             # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
             return (StoreVote(body.intent, body.t, vote), SendVote(ask.id, vote))
-        if body.t <= self._started + START_MARGIN_S:
-            return (
-                Decline(ask.id, "starting", f"this node votes on t after {self._started + START_MARGIN_S}"),
-            )
+        ready = self._started + START_MARGIN_S
+        if body.t <= ready:
+            return (Decline(ask.id, "starting", f"this node votes on t after {ready}"),)
         behind = self._members_to_read()
         if behind:
             return (Decline(ask.id, "starting", f"records of {behind} members were not gone through yet"),)
@@ -208,11 +207,7 @@ class Voter:
         if governance is None:
             return Decline(ask.id, "governance_missing", "taxonomy or policies of the epoch have not arrived")
         epoch = governance.epoch
-        names_this_epoch = any(
-            reference.scope == epoch.coalition and reference.epoch == epoch.id
-            for reference in ask.body.epochs
-        )
-        if not names_this_epoch:
+        if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
             return Decline(ask.id, "epoch_other", f"this node is in epoch {epoch.number}")
         has_committed_next_epoch = self._holdings.ballots.said(self._author.member).lock is not None
         if has_committed_next_epoch:
@@ -242,19 +237,14 @@ class Voter:
 
     def _sign_vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
         """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
-        body = vote_body(case, judgement)
-        record = self._author.write(
-            "vote", body, at=case.ask.body.t, subject=(case.intent.id,), realm=case.intent.header.realm
-        )
+        body, intent, t = vote_body(case, judgement), case.intent, case.ask.body.t
+        record = self._author.write("vote", body, at=t, subject=(intent.id,), realm=intent.header.realm)
         try:
             decode_body(record)
         except DecodeError as exc:
             return (Decline(case.ask.id, "vote_large", str(exc)),)
-        self._votes[case.intent.id, case.ask.body.t] = (case.ask.id, record)
-        return (
-            StoreVote(case.intent.id, case.ask.body.t, record),
-            SendVote(case.ask.id, record),
-        )
+        self._votes[intent.id, t] = (case.ask.id, record)
+        return (StoreVote(intent.id, t, record), SendVote(case.ask.id, record))
 
 
 def build_case(
@@ -265,11 +255,7 @@ def build_case(
     relied: dict[bytes, AnyRecord],
 ) -> Case:
     """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
-    authorities = {
-        record.authority for record in (intent, ask, *relied.values()) if record.authority is not None
-    }
-    input_authorities = authorities_of_inputs(relied, holdings.get)
-    authorities |= {authority for authority_ids in input_authorities.values() for authority in authority_ids}
+    authorities = authority_ids(intent, ask, relied, holdings.get)
     voucher_epochs = (voucher.body.statement.epoch for voucher in only(Voucher, relied.values()))
     concerned = {intent.id, ask.id, *relied, *authorities, *voucher_epochs}
     candidates, links = adverse_to(concerned, holdings)
@@ -291,6 +277,17 @@ def build_case(
         known=known,
         links={**links, **relied_links},
     )
+
+
+def authority_ids(
+    intent: AnyRecord,
+    ask: AnyRecord,
+    relied: dict[bytes, AnyRecord],
+    find: Callable[[bytes], AnyRecord | None],
+) -> set[bytes]:
+    """The certificates and credentials over the keys of a case's records, and those behind its inputs."""
+    ids = {record.authority for record in (intent, ask, *relied.values()) if record.authority is not None}
+    return ids.union(*authorities_of_inputs(relied, find).values())
 
 
 def adverse_to(
@@ -324,10 +321,7 @@ def vote_body(case: Case, judgement: Judgement) -> Vote:
         adverse=judgement.adverse,
     )
     if len(encode(body)) > BOUNDS[governance.edition].vote_bytes:
-        body = msgspec.structs.replace(
-            body,
-            judgements=tuple(_refused_as_too_large(class_judgement) for class_judgement in body.judgements),
-        )
+        body = msgspec.structs.replace(body, judgements=tuple(map(_refused_as_too_large, body.judgements)))
     return body
 
 

@@ -77,10 +77,8 @@ class VoucherChecker:
                 return refuse("version_unsound", **version_named(checked.actuation))
             state = stated(holdings, governance, checked)
             # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
-            columns = crossing.state.column_classes
-            if msgspec.structs.replace(state, column_classes=columns) != crossing.state or not covers(
-                crossing.state, state
-            ):
+            as_crossed = msgspec.structs.replace(state, column_classes=crossing.state.column_classes)
+            if as_crossed != crossing.state or not covers(crossing.state, state):
                 return refuse("state_differs", **version_named(checked.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
         for owner in self.not_agreeing(crossing.versions, crossing.state.owners, destination):
@@ -120,9 +118,8 @@ class VoucherChecker:
             distinct: dict[object, _CrossingVoucher] = {}
             for owner, asset, key in self._crossed_behind(versions):
                 voucher = self._voucher(key, asset) if key else None
-                distinct[
-                    owner, voucher.record.id if isinstance(voucher, AcceptedVoucher) else voucher is None
-                ] = owner, voucher
+                identity = voucher.record.id if isinstance(voucher, AcceptedVoucher) else voucher is None
+                distinct[owner, identity] = owner, voucher
             self._below[steps] = list(distinct.values())
         held = (voucher.record for _, voucher in self._below[steps] if isinstance(voucher, AcceptedVoucher))
         self.vouchers |= {record.id: record.record for record in held}
@@ -159,10 +156,9 @@ class VoucherChecker:
                     seen.update(group.all_inputs())
                     for crossing in group.crossings:
                         key = key_of(intent, group, crossing)
-                        owners = filter(stands_for, crossing.state.owners)
-                        crossed += (
-                            (o, group.asset, key if key and stands_for(o, key[1]) else None) for o in owners
-                        )
+                        for owner in filter(stands_for, crossing.state.owners):
+                            owners_key = key if key and stands_for(owner, key[1]) else None
+                            crossed.append((owner, group.asset, owners_key))
         return crossed if is_whole else []
 
 
@@ -191,17 +187,15 @@ def decline_of(
     if not now < statement.not_after <= now + VOUCHER_S:
         return DeclineFrame("clock", f"the voucher would end {statement.not_after - now} s from this clock")
     count = sum(len(crossing.versions) for crossing in crossings)
-    is_whole = count <= VOUCHED_MAX and statement.entries == tuple(
-        crossing.entry(statement.to) for crossing in crossings
-    )
+    entries = (crossing.entry(statement.to) for crossing in crossings)
+    is_whole = count <= VOUCHED_MAX and statement.entries == tuple(entries)
     if not is_whole or statement.carrier not in epoch.members:
         return DeclineFrame(
             "not_vouched", "the statement is not about these crossings, or its carrier is no member"
         )
     checker = VoucherChecker(holdings, governance, statement.carrier, now)
-    objections = [
-        finding.cause.code for crossing in crossings if (finding := checker.objection(crossing, statement.to))
-    ]
+    findings = (checker.objection(crossing, statement.to) for crossing in crossings)
+    objections = [finding.cause.code for finding in findings if finding]
     objections += (
         "owner_not_agreed"
         for crossing in crossings
