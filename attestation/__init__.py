@@ -1,5 +1,4 @@
-"""The judgement: is it genuine, and does it suffice.
+"""Verifies records, and judges whether they permit a step.
 
-Pure given keys and a time: no clock, socket, disk or die. Everything here is a function of its arguments, so
-that two honest peers with the same inputs agree to the byte.
+The code uses no clock, socket, disk or random source. So two honest peers with the same inputs agree to the byte.
 """

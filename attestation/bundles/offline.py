@@ -76,7 +76,6 @@ class Report:
     """The result of the verification of a bundle.
 
     Attributes:
-        level: `signed` or `re-judged`.
         why_not_rejudged: the reason for the level `signed`; empty for `re-judged`.
         cosigned: whether the targets are included in checkpoints that a quorum cosigned. Never in this version.
         kinds: how many records of each kind.

@@ -142,6 +142,7 @@ def _maker(certificate: Certificate | None) -> str:
 def _judge_maker(
     quoted: Quoted, attest: Attest, leaf: Certificate | None, given: VerifierContext
 ) -> tuple[str, int]:
+    """A sentence and a tier: 2 for a certified hardware TPM with proven firmware, 0 if it is revoked, otherwise 1."""
     maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
     try:
         if leaf:

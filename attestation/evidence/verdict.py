@@ -53,7 +53,6 @@ class VerifierContext:
         endorsements: files as the makers publish them: certificates, revocation lists, collateral. A verifier uses
             those that fit, and passes over all others.
         roots: digests of the keys of roots that are trusted beside those of AMD, Intel and AWS.
-        edition: the edition of the rules by which the evidence is judged.
     """
 
     t: int
@@ -136,7 +135,7 @@ def firmware_lines(verdict: Verdict, least: Iterable[str]) -> list[CheckLine]:
 
 
 def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
-    """Compare firmware with the lowest versions that a publisher accepts. If any are named, one has to be reached."""
+    """Allow every tier if no lowest version is named, or one is reached. Otherwise allow tier 2, or 1 for a TPM."""
     name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):
         return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")

@@ -29,7 +29,6 @@ class AccusationIndex:
         self._proof_ids: dict[str, set[bytes]] = {}
 
     def add(self, proof: VerifiedRecord[Misbehaviour], directory: KeyDirectory) -> None:
-        """Add a verified proof."""
         shown = contradicting(proof.body)
         if not shown:
             return

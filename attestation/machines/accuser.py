@@ -1,7 +1,6 @@
 """The accuser: it decides which contradictions of other members are worth a proof, and writes the proof.
 
-It does no IO, like the other machines. `comity.protocol.bodies.contradictions` defines which records contradict
-each other. The judgement decides what follows from a proof.
+`comity.protocol.bodies.contradictions` defines contradictions. The judgement decides what follows from a proof.
 
 Spec: docs/spec/accountability.md section 1.2.
 """

@@ -34,7 +34,7 @@ class AcknowledgementIndex:
         self._waiting_of: dict[str, dict[tuple[bytes, bytes], None]] = {}
 
     def add(self, record: AnyRecord) -> None:
-        """Add a record when it is held."""
+        """Index a held record. Revocations that waited for it become new again."""
         if isinstance(record.body, Acknowledgement):
             signer = (record.member, record.header.key)
             signer = self._signers.setdefault(signer, signer)

@@ -30,7 +30,6 @@ class AcknowledgingMembers:
     Attributes:
         acknowledged: the members of the newest epoch whose nodes have all acknowledged it, sorted.
         missing: the other members of the newest epoch, sorted.
-        quorum: the number of members that have to acknowledge it.
     """
 
     acknowledged: tuple[str, ...]
@@ -60,7 +59,6 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
 
 
 def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:
-    """The keys with which a member acknowledged an adverse record."""
     holdings.state.bring_about((adverse,))
     return holdings.acknowledged.keys(adverse, member)
 
@@ -68,8 +66,7 @@ def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> froz
 def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
     """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
 
-    A record that votes do not look at, because there are too many about its subject, is not acknowledged: it has no
-    effect.
+    A record has no effect if votes skip it because there are too many about its subject.
     """
     for subject in record.header.subject:
         target = holdings.get(subject)

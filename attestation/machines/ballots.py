@@ -40,13 +40,10 @@ class BallotStatements(NamedTuple):
 
 
 def may_prepare(statements: BallotStatements, choice: Choice, prepared: AbstractSet[Choice]) -> bool:
-    """Whether a member may prepare an epoch in a ballot.
+    """Whether a member may prepare an epoch in a ballot. `prepared` has the choices that a quorum has prepared.
 
-    It says nothing in a ballot below or at its last one. After a commit it prepares the same epoch, or one that a
-    quorum has prepared since.
-
-    Args:
-        prepared: the choices that a quorum has prepared.
+    The ballot must be after the member's last one. After a commit, the member prepares only the same epoch, or an
+    epoch that a quorum has prepared in a ballot between the two.
     """
     if choice.ballot <= statements.last:
         return False

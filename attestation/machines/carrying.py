@@ -60,7 +60,7 @@ class PendingVoucher:
     """One statement on its way to a quorum.
 
     Attributes:
-        words: by member, of those that have signed.
+        words: the signatures, by member.
         declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
     """
 
@@ -122,11 +122,7 @@ def _is_readable(word: Word) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Carrier:
-    """One member between a coalition and one that recognises it.
-
-    Attributes:
-        author: the member's node in the upper coalition.
-    """
+    """A member of the coalition `lower`, and of `upper`, which recognises it. `author` signs in `upper`."""
 
     lower: Holdings
     upper: Holdings
@@ -164,7 +160,7 @@ class Carrier:
     def to_take_back(
         self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
     ) -> list[SignedRecord]:
-        """Revoke the own vouchers that say more than the checks have found.
+        """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
 
         Args:
             doubted: vouchers that are also revoked if one of their entries was not checked.

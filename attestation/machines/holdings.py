@@ -243,7 +243,6 @@ class Holdings:
 
     @property
     def edition(self) -> Edition:
-        """The edition of the rules by which the engine judges."""
         return self._engine()[1]
 
     def _engine(self) -> tuple[bytes, Edition]:
@@ -385,7 +384,7 @@ class Holdings:
             if isinstance(verified.body, NodeCertificate | Credential):
                 self.directory.admit(verified)
                 for unparked, its_sender in self._parking.unpark(verified.id):
-                    queue.append((unparked, its_sender, False))
+                    queue.append((unparked, its_sender, False))  # Its signature is always verified.
         admitted_ids = {record.id for record in admitted}
         still_parked = tuple(record for record in parked if record.id not in admitted_ids)
         return Admission(tuple(admitted), still_parked, tuple(rejected))

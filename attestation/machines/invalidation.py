@@ -74,10 +74,7 @@ class VersionFindings:
 
 
 def against(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
-    """The findings against a version that count now; None if they cannot be weighed yet.
-
-    They cannot be weighed until the taxonomy and policies of the epoch have arrived.
-    """
+    """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
     effects = weighed(holdings, made, now)
     if effects is None:
         return None
@@ -120,15 +117,9 @@ def taken_back(holdings: Holdings, made: AnyRecord) -> frozenset[str]:
 
 
 def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
-    """The version of a slot that counts as its newest.
+    """The version that counts as a slot's newest, given the promoted version of the highest generation.
 
-    This is the version that was made last. If it was rolled back, it is the newest earlier version that was not taken
-    back.
-
-    Args:
-        newest: the promoted actuation of the highest generation.
-
-    Returns None if all versions were taken back, or the earlier version is not held.
+    If `newest` was rolled back, this is the last earlier version that was not taken back, or None if none is held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
     version = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
@@ -157,7 +148,7 @@ def versions_before(holdings: Holdings, version: VersionRecord) -> Iterator[Vers
             yield version
 
 
-# What is to be said
+# Rollbacks, quarantines and marks
 
 
 def take_back(
@@ -313,14 +304,13 @@ def _cause_of(observation: AnyRecord) -> Soundness:
 
 
 def soundness(holdings: Holdings, version: bytes, now: int) -> Soundness:
-    """The state of a version now."""
     if out_of_date(holdings, version, now):
         return Soundness.OUT_OF_DATE
     return Soundness.WRONG if is_wrong(holdings, version, now) else Soundness.SOUND
 
 
 def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
-    """Whether versions that were made from this version are to be marked now."""
+    """Whether a finding or a mark counts against a version now. Versions made from it are then to be marked."""
     # Most inputs have no adverse records, and need not be read again for this.
     if not holdings.adverse_about({version}):
         return False

@@ -24,11 +24,7 @@ TICKETS_HELD_MAX: Final = 16_384
 
 
 class Launches:
-    """The runs under each ticket.
-
-    Args:
-        load: finds stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX` runs.
-    """
+    """`load` finds the stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX` runs."""
 
     def __init__(self, load: Callable[[TicketOfMember], Iterable[SignedRecord]] | None = None) -> None:
         self._load = load

@@ -43,11 +43,7 @@ REASON: Final = "reason"
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """An epoch that could follow the newest one.
-
-    Attributes:
-        is_signed: whether all have signed it who have to.
-    """
+    """An epoch that could follow the newest one. It `is_signed` when it has all required signatures."""
 
     verified: VerifiedRecord[Epoch]
     is_signed: bool
@@ -157,7 +153,7 @@ class EpochDrafts:
                 del self._drafts[draft.verified.id]
 
     def _fully_signed(self) -> list[Draft]:
-        """The drafts that all have signed who have to, the oldest first."""
+        """The drafts of the next epoch that have all required signatures, the oldest first."""
         newest = self._holdings.newest.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
         return sorted((draft for draft in signed if draft.verified.body.previous == newest), key=_age)
@@ -171,7 +167,7 @@ class EpochDrafts:
         return None
 
     def due(self, now: int) -> SignedRecord | None:
-        """The next record that this organization owes to the ballots; None if there is none.
+        """The `commit` that this organization may sign now, else its `prepare` in the newest open ballot, else None.
 
         Store it durably before it is sent, and ask again.
         """

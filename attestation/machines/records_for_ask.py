@@ -79,11 +79,9 @@ class RecordsForAsk:
     epochs: Mapping[bytes, AnyRecord]
 
     def all(self) -> dict[bytes, AnyRecord]:
-        """All records that the ask relies on."""
         return {**self.lineage, **self.named, **self.epochs}
 
     def ask(self, intent: bytes, epoch: EpochState, t: int) -> Ask:
-        """The body of the ask that relies on them."""
         epochs = (ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),)
         return Ask(NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage))
 
@@ -91,12 +89,7 @@ class RecordsForAsk:
 def gather(
     intent: VerifiedRecord[Intent], holdings: Holdings, t: int, offered: Iterable[AnyRecord] = ()
 ) -> RecordsForAsk:
-    """The records to rely on.
-
-    Args:
-        t: the time to judge at, in whole seconds.
-        offered: records that came with the intent: a launch ticket, evidence.
-    """
+    """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence."""
     chosen: dict[bytes, AnyRecord] = {}
     awaited: set[bytes | str] = {intent.id, intent.body.credential}
 

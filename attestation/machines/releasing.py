@@ -209,7 +209,11 @@ def classes_for_version(
 def lacking(
     holdings: Holdings, governance: Governance, version: VersionRecord, member: str, t: int
 ) -> ReleaseNeeds:
-    """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count."""
+    """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count.
+
+    An out-of-date version is never copied. Others lack nothing unless a policy has releases, or an offer or its terms
+    demand approval. Then a copy needs the release of each data class, the approvals, and the other owners' agreement.
+    """
     if out_of_date(holdings, version.id, t):
         return ReleaseNeeds(out_of_date=(version.body.asset,))
     policies = [bundle.policy for bundle in governance.bundles]
@@ -275,7 +279,7 @@ def may_let_go(
 
 
 def is_let_go(holdings: Holdings, governance: Governance, answer: VersionRecord, t: int) -> bool:
-    """Whether an officer lets the figures of an answer go that earlier answers hold back."""
+    """Whether a person has approved sending the figures that are withheld because of earlier answers."""
     for record in only(Observation, holdings.about(answer.id)):
         if (record.body.claim, record.header.outcome, record.role) != (LET_GO, "approved", "subject"):
             continue
@@ -332,7 +336,7 @@ def _approver_classes(
 def _transitions(
     holdings: Holdings, asset: str, purpose: str, t: int
 ) -> Iterator[VerifiedRecord[Transition]]:
-    """The transitions that hold for an asset at t."""
+    """The transitions for an asset and purpose that are neither ended, revoked nor suspended at t."""
     by_id = {record.id: record for record in holdings.every(Transition)}
     applying = transitions_for(asset, purpose, by_id, holdings.epoch, t)
     return (record for record in applying if _stands(holdings, record, t))

@@ -206,8 +206,6 @@ class SendAsk:
 
 @dataclass(frozen=True, slots=True)
 class StandingChanged:
-    """An intent's standing changed."""
-
     intent: bytes
     standing: Standing
 
@@ -227,7 +225,6 @@ class Requester:
 
     Args:
         author: the node's key.
-        holdings: what this member holds.
         started: when this process started, in whole seconds. Every t lies after it by more than the margin by which t
             may lie ahead. So no ask contradicts an ask that was forgotten in a crash.
         load: finds a finished intent of this node that is not in memory. Without `load` all intents stay in memory.

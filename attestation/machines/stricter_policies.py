@@ -46,11 +46,7 @@ def columns_withheld(holdings: Holdings, governance: Governance, made: VersionRe
     The rules see the step that made the version, its purpose and its governance state. Approvals, reviews, a ticket and
     fresh evidence are supposed: whoever makes the version again can bring them.
 
-    Args:
-        governance: the governance in force, or that of a draft.
-
-    Returns:
-        The names in the order of the version. Empty if the version was made under the same policies.
+    `governance` may be that of a draft. The names keep the version's order; there are none under unchanged policies.
     """
     permit = holdings.get(made.body.permit, Permit)
     intent = holdings.get(made.body.intent, Intent)
@@ -193,7 +189,7 @@ def _rules_relied_on(holdings: Holdings, permit: VerifiedRecord[Permit]) -> list
 def owners_with_new_rules(
     holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
 ) -> list[str]:
-    """The owners of an intent's inputs whose rules in force were not before the voters of a permit."""
+    """The owners of an intent's inputs whose rules in force the ask of a permit did not name."""
     in_force = _owners_rules(holdings, intent)
     relied = {rules.id for rules in _rules_relied_on(holdings, permit)} if in_force else set[bytes]()
     return sorted(rules.member for rules in in_force if rules.id not in relied)

@@ -117,11 +117,7 @@ class TrackedIntent:
         return any(sent and member not in self.votes for member, sent in self.resent.items())
 
     def last_ask(self) -> VerifiedRecord[Ask]:
-        """The last ask, which settles the intent.
-
-        Raises:
-            LocalProtocolError: there was no ask for the intent.
-        """
+        """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
         if self.ask is None:
             raise LocalProtocolError("an intent is settled that was never asked for")
         return self.ask

@@ -70,8 +70,6 @@ class StoreVote:
 
 @dataclass(frozen=True, slots=True)
 class SendVote:
-    """Answer the ask."""
-
     ask: bytes
     vote: SignedRecord
 

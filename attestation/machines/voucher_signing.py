@@ -63,7 +63,7 @@ class VoucherChecker:
         self._standing: dict[str, dict[Key, AcceptedVoucher]] = {}
 
     def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
-        """Why this member does not vouch for a crossing, or None."""
+        """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree."""
         holdings, governance = self._holdings, self._governance
         relied, lacking = lineage_of(crossing.versions, holdings.get)
         self.missing.update(lacking)
