@@ -42,7 +42,7 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.column_names import any_case
-from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
+from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, with_shape
 from comity.steps.storage.port import UNBOUND, FileError, MeasuredVersion, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
@@ -96,7 +96,7 @@ def _managed_content(manager: dg.IOManager, context: dg.InputContext) -> Measure
         return manager.kept(context)
     content, value = kept_by(manager, context)
     # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
-    return shaped(content, manager.load_input(context) if value is UNREAD else value, None)
+    return with_shape(content, manager.load_input(context) if value is UNREAD else value, None)
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:

@@ -22,7 +22,7 @@ NAMED_GOSSIP: Final = TProtocol("/comity/gossip/1.0.0")
 ACCEPTED: Final = b"\x01"
 
 
-async def opening(pipe: MuxedByteStream, count: int) -> bytes:
+async def first_bytes(pipe: MuxedByteStream, count: int) -> bytes:
     """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
     data = b""
     with trio.move_on_after(HANDSHAKE_S):
@@ -40,7 +40,7 @@ async def name_coalition(pipe: MuxedByteStream, coalition: bytes) -> None:
     accepted = False
     try:
         await pipe.write(coalition)
-        accepted = await opening(pipe, len(ACCEPTED)) == ACCEPTED
+        accepted = await first_bytes(pipe, len(ACCEPTED)) == ACCEPTED
     finally:
         if not accepted:
             await pipe.abandon()

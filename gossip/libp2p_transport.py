@@ -26,7 +26,7 @@ from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.guests import GuestHandler
-from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, name_coalition, opening
+from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_guests import Libp2pGuests
 from comity.gossip.libp2p_host import (
@@ -180,7 +180,7 @@ class _SharedHost:
         try:
             meant = self.knowing(peer_id)
             if stream.get_protocol() != PROTOCOL:
-                coalition = await opening(pipe, DIGEST_BYTES)
+                coalition = await first_bytes(pipe, DIGEST_BYTES)
                 meant = [transport for transport in self.knowing(peer_id) if transport.coalition == coalition]
             if stream.get_protocol() == NAMED_GOSSIP:
                 handlers = (

@@ -77,7 +77,7 @@ async def tunnel(
     raise ProxyError(f"{name} answers {status} when asked for {place}: {meaning}")
 
 
-async def direct_or(proxied: Connect, host: str, port: int) -> trio.SocketStream:
+async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.SocketStream:
     """Connect directly, and also through a proxy if that fails or is slow. The first connection is taken.
 
     Raises:

@@ -29,7 +29,7 @@ from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.private_files import write_file
-from comity.node.home.restore_note import follow_restores, read_restores, renewing
+from comity.node.home.restore_note import follow_restores, read_restores, renew_command
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.intents.work import keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
@@ -294,7 +294,7 @@ def build_core(
         core = _HomeCore(metrics or Metrics(), identity, store, clock, ENGINES, epochs, catches_up=True)
     except VerificationError as exc:
         raise ConfigError(f"{house.home.coalition} does not verify: {exc}") from exc
-    core.was_set_back, core.renewing = has_stopped, renewing(house.home)
+    core.was_set_back, core.renewing = has_stopped, renew_command(house.home)
     admission = core.admit(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:
         raise ConfigError(f"{house.home.coalition} does not verify: {admission.rejected[0][1]}")
@@ -330,7 +330,7 @@ def _has_stopped(house: HomeContents, own: OwnLog, key: bytes) -> bool:
     has_stopped = is_set_back(house.home, house.config, key)
     if has_stopped and not own.origin and not house.is_past:
         # The first record of a log would need a signature.
-        refusal = set_back(renewing(house.home))
+        refusal = set_back(renew_command(house.home))
         raise ConfigError(f"{refusal.message}; {refusal.hint}")
     return has_stopped
 

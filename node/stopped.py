@@ -13,7 +13,7 @@ from comity.node.coalition.covered_asset_notes import reach_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import write_control
 from comity.node.home.home import Home
-from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_unable
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_cannot_sign
 from comity.node.maintenance.pruning_plan import Plan, carry_out
 from comity.node.opening import HomeContents, open_core, open_cores, read_home_contents
 from comity.node.store.queries import Store
@@ -67,7 +67,7 @@ def prune_stopped(home: Home, store: PrunedStore, planned: Plan) -> bool:
     with stopped_node(home, store.held) as cores:
         core = cores.get(home)
         if core is None or core.is_set_back:
-            problem = why_unable(core) if core is not None else "it cannot open the coalition"
+            problem = why_cannot_sign(core) if core is not None else "it cannot open the coalition"
             raise ConfigError(
                 f"nothing was removed, because the node cannot sign a record of it: {problem}. Run"
                 " `comity node doctor`"

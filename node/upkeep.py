@@ -17,7 +17,7 @@ from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
 from comity.node.core.core import CoalitionCore
-from comity.node.core.peers import ends_of, former_of, peers_from
+from comity.node.core.peers import ended_peers, former_peers, peers_from
 from comity.node.core.service import Service
 from comity.node.intents.runs.audit_mode_counting import note_alive
 from comity.node.intents.runs.held_run_updates import withdraw_overtaken
@@ -83,8 +83,8 @@ class Upkeep:
             known[member_of(node)] = known.get(member_of(node), ()) + some
         self.core.coalitions.addresses[self.core.coalition] = known
         peers = [] if self.core.has_left() else await self.service.call(peers_from, self.core, addresses)
-        self.service.former = await self.service.call(former_of, self.core)
-        await self.service.set_ended(await self.service.call(ends_of, self.core))
+        self.service.former = await self.service.call(former_peers, self.core)
+        await self.service.set_ended(await self.service.call(ended_peers, self.core))
         try:
             self.transport.set_peers(peers)
         except ConfigError as exc:

@@ -1,6 +1,7 @@
 """The epoch chain: from genesis to now. The members of each epoch agree on the next one.
 
-An epoch is the one thing that a quorum decides (docs/spec/epochs.md). `found` starts a chain, and `succeed` adds one
+An epoch is the one thing that a quorum decides (docs/spec/epochs.md).
+`verify_genesis` starts a chain, and `verify_successor` adds one
 epoch. Neither accepts an epoch that lowers the quorum, lists a key twice, or lacks a signature.
 
 If an epoch has keys for ballots, a quorum of its members signs the next one, and a quorum of their nodes commits it in
@@ -125,7 +126,7 @@ def successor_of(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> Epoch
     return next((other for other in epochs.values() if other.number == epoch.number + 1), None)
 
 
-def found(record: SignedRecord) -> EpochState:
+def verify_genesis(record: SignedRecord) -> EpochState:
     """Verify a genesis: number 0, signed by every one of its members.
 
     Raises:
@@ -144,16 +145,18 @@ def found(record: SignedRecord) -> EpochState:
     return _state(verified, record.id)
 
 
-def succeed(current: EpochState, record: SignedRecord, commits: Iterable[SignedRecord] = ()) -> EpochState:
+def verify_successor(
+    current: EpochState, record: SignedRecord, commits: Iterable[SignedRecord] = ()
+) -> EpochState:
     """Verify the successor of an epoch: next number, its predecessor's id, and signed by those who have to.
 
     Args:
         commits: the commits that may have chosen it. They are not needed if the current epoch has no ballots.
 
     Raises:
-        VerificationError, DecodeError: as `found`; or `epoch_uncommitted`.
+        VerificationError, DecodeError: as `verify_genesis`; or `epoch_uncommitted`.
     """
-    verified = follow(current, record)
+    verified = verify_proposed(current, record)
     _require_none_missing(record, signers_missing(current.body, verified.body, record))
     _require_none_idle(record, current.body.members, verified.body.members)
     chosen_by = commits_of(current, record.id, commits) if current.has_ballots else ()
@@ -162,11 +165,11 @@ def succeed(current: EpochState, record: SignedRecord, commits: Iterable[SignedR
     return _state(verified, current.coalition, chosen_by, current)
 
 
-def follow(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
+def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
     """Verify an epoch that could follow the current one, whoever has signed it so far.
 
     Raises:
-        VerificationError, DecodeError: as `succeed`.
+        VerificationError, DecodeError: as `verify_successor`.
     """
     body = _epoch_body(record)
     if record.header.coalition != current.coalition:
@@ -264,7 +267,7 @@ def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = (
     """Verify a whole chain from its genesis. The commits that chose its epochs may come in any order.
 
     Raises:
-        VerificationError, DecodeError: as `found` and `succeed`.
+        VerificationError, DecodeError: as `verify_genesis` and `verify_successor`.
     """
     if not records:
         raise VerificationError("epoch_missing", "an epoch chain begins with a genesis")
@@ -272,9 +275,9 @@ def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = (
     for commit in commits:
         for subject in commit.header.subject:
             by_epoch.setdefault(subject, []).append(commit)
-    states = [found(records[0])]
+    states = [verify_genesis(records[0])]
     for record in records[1:]:
-        states.append(succeed(states[-1], record, by_epoch.get(record.id, ())))
+        states.append(verify_successor(states[-1], record, by_epoch.get(record.id, ())))
     return tuple(states)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, TypeAlias
 
-from comity.attestation.authority.epochs import EpochState, found, succeed
+from comity.attestation.authority.epochs import EpochState, verify_genesis, verify_successor
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
@@ -110,7 +110,7 @@ def _next(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None
     try:
         record = decode_record(link.epoch)
         if before is None:
-            return found(record)
-        return succeed(before, record, [decode_record(commit) for commit in link.commits])
+            return verify_genesis(record)
+        return verify_successor(before, record, [decode_record(commit) for commit in link.commits])
     except (VerificationError, DecodeError):
         return None

@@ -23,8 +23,8 @@ from comity.protocol.writing.envelope import (
     Signature,
     SignedRecord,
     assemble,
+    encode_header,
     pre_authentication_encoding,
-    seal_header,
 )
 from comity.protocol.writing.identifiers import sha256
 
@@ -188,7 +188,7 @@ def sign_record(header: Header, body_bytes: bytes, signer: Signer) -> SignedReco
     Raises:
         LocalProtocolError, DecodeError: the header or body has a form that this version does not write.
     """
-    header_bytes = seal_header(header)
+    header_bytes = encode_header(header)
     return assemble(header_bytes, body_bytes, (sign_header(header_bytes, signer),))
 
 

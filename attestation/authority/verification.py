@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.attestation.authority.signing import holder_key_problem, key_id, verify_signature
 from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import RULES, contradict, contradicting
+from comity.protocol.bodies.contradictions import RULES, contradict, records_in_proof
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Commit,
@@ -250,7 +250,7 @@ def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDire
     if kind is None:
         return
     try:
-        pair = contradicting(proof)
+        pair = records_in_proof(proof)
         for exhibit in pair:
             if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
                 raise VerificationError("proof_wrong", f"{proof.rule} is shown by two records of kind {kind}")
@@ -271,7 +271,7 @@ def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:
     if record.header.kind != "misbehaviour":
         return ()
     try:
-        pair = contradicting(decode_body(record, Misbehaviour))
+        pair = records_in_proof(decode_body(record, Misbehaviour))
     except DecodeError:
         return ()
     return tuple(exhibit.header.authority for exhibit in pair if exhibit.header.authority is not None)

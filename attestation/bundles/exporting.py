@@ -12,7 +12,7 @@ from comity.attestation.authority.epochs import commits_of
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.errors import VerificationError
-from comity.protocol.exchange.bundle import Bundle, close, governing_bodies
+from comity.protocol.exchange.bundle import Bundle, governing_bodies, with_dependencies
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord
 
@@ -40,7 +40,7 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     Raises:
         VerificationError: `record_missing`.
     """
-    records, missing = close(targets, holdings.get)
+    records, missing = with_dependencies(targets, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a target depends on it", missing[0])
     voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
@@ -53,7 +53,7 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
         if record is None:
             raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]}")
         governing.append(record.id)
-    governing_records, missing = close(governing, holdings.get)
+    governing_records, missing = with_dependencies(governing, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a governing record depends on it", missing[0])
     return records | governing_records

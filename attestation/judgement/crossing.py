@@ -91,7 +91,7 @@ class Vouchers:
         return self._behind.get(which, set())
 
 
-def crossed(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
+def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
     """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
     governance, sources = case.governance, list[CrossingSource]()
     for crossing in group.crossings:

@@ -32,7 +32,7 @@ from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, ContextMeasurement, Intent
 from comity.protocol.bodies.governance import Endorsement, PublicKey, ReferenceValues
 from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Hardware, Quoted, binding_of, tpm_named
+from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Hardware, Quoted, binding_of, tpm_digest
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
 from comity.protocol.writing.encoding import decode
@@ -276,7 +276,7 @@ def _register_of(image: bytes, verdict: Verdict) -> str:
 
 def _enrolment_line(quoted: Quoted, evidence: Attestation, held: _AskRecords) -> CheckLine:
     """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
-    named = tpm_named(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
+    named = tpm_digest(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
     opened = {sha256(secret) for secret in quoted.secrets}
     count = len(
         {r.member for r in held.challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}

@@ -93,7 +93,7 @@ class _Search:
             self.exhausted = True
             return False
         self._tried.add(key)
-        judgement = judge(replace(self._case, granted=both(self._case.granted, supposing(chosen))))
+        judgement = judge(replace(self._case, granted=merge_assumed(self._case.granted, supposing(chosen))))
         if isinstance(judgement, Fault):
             return True
         if all(judgement.classes[i].outcome.mode.rank >= Mode.RESTRICT.rank for i in self._deferred):
@@ -134,10 +134,10 @@ def grant(need: Need) -> AssumedNeeds | None:
 
 def supposing(needs: Iterable[Need]) -> AssumedNeeds:
     """The suppositions that meet all of these needs."""
-    return reduce(both, filter(None, map(grant, needs)), AssumedNeeds())
+    return reduce(merge_assumed, filter(None, map(grant, needs)), AssumedNeeds())
 
 
-def both(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:
+def merge_assumed(one: AssumedNeeds, other: AssumedNeeds) -> AssumedNeeds:
     """Merge two sets of suppositions. If the tiers differ, the higher one holds."""
     return AssumedNeeds(
         approvals=one.approvals | other.approvals,

@@ -214,7 +214,7 @@ def inherited(
             gone = classes_withheld(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
         elif isinstance(source, CrossingSource):
-            _add(classed, given(governance, source.asset) if source.is_named else {})
+            _add(classed, classes_given(governance, source.asset) if source.is_named else {})
         elif version is not None and version.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
             _add(classed, listing(governance, version.asset))
@@ -313,7 +313,7 @@ def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
     return by_class
 
 
-def given(governance: Governance, asset: str) -> ColumnsByLabel:
+def classes_given(governance: Governance, asset: str) -> ColumnsByLabel:
     """The listing and the naming of an asset together."""
     classed = listing(governance, asset)
     _add(classed, naming(governance, asset))
@@ -434,7 +434,7 @@ def _fits(entries: Sequence[ClassedColumns], room: int = COLUMN_CLASSES_BYTES_MA
     return len(entries) <= TERMS_MAX and sum(len(encode(entry)) for entry in entries) <= room
 
 
-def recorded(
+def classes_to_record(
     case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassedColumns, ...], Finding | None]:
     """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""

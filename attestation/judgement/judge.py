@@ -20,9 +20,15 @@ from comity.attestation.authority.findings import Finding, Findings, defer, refu
 from comity.attestation.judgement.adverse import NOTHING, AdverseEffects, weigh_adverse
 from comity.attestation.judgement.approvals import approvals_for
 from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement, Working
-from comity.attestation.judgement.crossing import Vouchers, as_stated, crossed, crossing_findings, heard_here
+from comity.attestation.judgement.crossing import (
+    Vouchers,
+    as_stated,
+    crossing_findings,
+    crossing_sources,
+    heard_here,
+)
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.judgement.inherited_classes import follow, recorded
+from comity.attestation.judgement.inherited_classes import classes_to_record, follow
 from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
@@ -40,7 +46,12 @@ from comity.attestation.judgement.lineage import (
 from comity.attestation.judgement.passed_checks import checks_passed
 from comity.attestation.judgement.policy_facts import BundleRequest, bundle_outcomes
 from comity.attestation.judgement.reporting_rights import ReportingRights
-from comity.attestation.judgement.reviews import CountedStatements, SignedStatement, counted, statements
+from comity.attestation.judgement.reviews import (
+    CountedStatements,
+    SignedStatement,
+    count_statements,
+    statements,
+)
 from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
 from comity.attestation.policy.classed_obligations import with_copies
@@ -142,7 +153,7 @@ def _weigh_candidates(case: Case) -> AdverseEffects:
 def _counted_statements(facts: _CaseFacts, group: ItemClass) -> CountedStatements:
     if facts.chain is None:
         return CountedStatements(facts.case.intent.member)
-    return counted(facts.statements.get(group.source, ()), facts.case.intent, group, facts.chain)
+    return count_statements(facts.statements.get(group.source, ()), facts.case.intent, group, facts.chain)
 
 
 def _expires(case: Case, adverse: AdverseEffects) -> int:
@@ -318,7 +329,7 @@ def _judge_class(
     input_assets = (source.actuation.body.asset for source in inputs)
     read_assets = (*input_assets, *(parent.asset for parent in parents))
     findings.extend(_extract_findings(governance.edition, read_assets))
-    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group, facts.vouchers))
+    sources: tuple[Source, ...] = (*inputs, *parents, *crossing_sources(case, group, facts.vouchers))
     unvouched = facts.vouchers.lacking(group, sources)
     # Data stay in their preview (realm), and reach a lower trust tier (slope) only if their owners allow it.
     # Both checks take data from other coalitions as the writer states them, whatever a voucher says.
@@ -428,7 +439,7 @@ def _with_column_classes(
     lowered a class no longer counts (is `struck`).
     """
     case, group = facts.case, request.group
-    classes, problem = recorded(case, group, request.followed, outcome)
+    classes, problem = classes_to_record(case, group, request.followed, outcome)
     if facts.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
         # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
         problem = problem or defer("release_struck", asset=group.asset)

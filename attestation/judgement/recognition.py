@@ -39,7 +39,7 @@ class AcceptedVoucher:
         return ((statement.carrier, statement.coalition, entry) for entry in statement.entries)
 
 
-def accepted(
+def accept_voucher(
     record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
 ) -> AcceptedVoucher | None:
     """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
@@ -58,7 +58,7 @@ def vouchers_among(
 ) -> dict[Key, AcceptedVoucher]:
     """The vouchers among some records that count at t, by the crossings that they cover."""
     named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
-    vouchers = (accepted(record, governance, records.get, t) for record in named)
+    vouchers = (accept_voucher(record, governance, records.get, t) for record in named)
     return {key: voucher for voucher in vouchers if voucher is not None for key in voucher.covered()}
 
 

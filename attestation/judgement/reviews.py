@@ -93,7 +93,7 @@ def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[Si
     return signed
 
 
-def counted(
+def count_statements(
     signed: Iterable[SignedStatement], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
 ) -> CountedStatements:
     """The statements that count for one class of an intent. The caller checks that evidence has its source."""

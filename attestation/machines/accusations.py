@@ -14,7 +14,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.judgement.tally import is_cast_under
 from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import contradicting
+from comity.protocol.bodies.contradictions import records_in_proof
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.writing.verified import VerifiedRecord
 
@@ -29,7 +29,7 @@ class AccusationIndex:
         self._proof_ids: dict[str, set[bytes]] = {}
 
     def add(self, proof: VerifiedRecord[Misbehaviour], directory: KeyDirectory) -> None:
-        shown = contradicting(proof.body)
+        shown = records_in_proof(proof.body)
         if not shown:
             return
         member = shown[0].header.member

@@ -80,7 +80,7 @@ def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
     return False
 
 
-def reach_of(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembers:
+def acknowledging_members(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembers:
     """The members that have acknowledged a revocation or suspension, by the records that this node holds.
 
     A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest

@@ -19,7 +19,7 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.recognised_coalitions import signer_of
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.records_for_ask import certificate_records, within
+from comity.attestation.machines.records_for_ask import certificate_records, records_within
 from comity.attestation.machines.voucher_signing import VoucherChecker
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import Revocation
@@ -89,7 +89,7 @@ class PendingVoucher:
         if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
             return None
         sent = self._sent.setdefault(member, set())
-        records = within(ASK_BYTES_MAX, self._lacked(answer.missing, set(sent)))
+        records = records_within(ASK_BYTES_MAX, self._lacked(answer.missing, set(sent)))
         sent.update(record.id for record in records)
         again = msgspec.structs.replace(self.request, records=tuple(record.encoded() for record in records))
         return again if records else None
@@ -197,7 +197,9 @@ class Carrier:
         end = now + VOUCHER_S - ASK_PAST_S
         to, member = self.upper.epoch.coalition, self.author.member
         statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
-        below = within(ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers})
+        below = records_within(
+            ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
+        )
         crossings = tuple(check.crossing for check in batch.values())
         records = sorted(record.encoded() for record in below)
         return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.judgement.adverse import weigh_adverse
-from comity.attestation.judgement.recognition import AcceptedVoucher, Key, accepted, crossings_behind
+from comity.attestation.judgement.recognition import AcceptedVoucher, Key, accept_voucher, crossings_behind
 from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.bodies.execution import Intent
@@ -26,7 +26,7 @@ def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[Acce
     governance = holdings.governance()
     unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
     for record in (holdings.get(i, Voucher) for i in unended):
-        voucher = accepted(record, governance, holdings.get, t) if record and governance else None
+        voucher = accept_voucher(record, governance, holdings.get, t) if record and governance else None
         if governance is None or record is None or voucher is None:
             continue
         if against := holdings.adverse_about({record.id, record.body.statement.epoch}):

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, cast, overload
 
-from comity.attestation.authority.epochs import EpochState, found, succeed
+from comity.attestation.authority.epochs import EpochState, verify_genesis, verify_successor
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.authority.waiting_records import WaitingRecords
 from comity.attestation.judgement.adverse import may_take_back
@@ -176,7 +176,11 @@ class Holdings:
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
         held_commits = self.ballots.commits(record.id) if chain else ()
-        state = succeed(chain[-1], record, (*held_commits, *commits)) if chain else found(record)
+        state = (
+            verify_successor(chain[-1], record, (*held_commits, *commits))
+            if chain
+            else verify_genesis(record)
+        )
         is_early = now is not None and state.body.started > now + ASK_AHEAD_S
         if len(self._coming) >= EPOCHS_COMING_MAX:
             raise VerificationError("epoch_early", "too many epochs before it have not begun", record.id)

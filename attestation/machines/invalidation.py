@@ -73,9 +73,9 @@ class VersionFindings:
     marked: bool = False
 
 
-def against(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
+def version_findings(holdings: Holdings, made: VersionRecord, now: int) -> VersionFindings | None:
     """The findings that count against a version now; None until the epoch's taxonomy and policies have arrived."""
-    effects = weighed(holdings, made, now)
+    effects = adverse_effects(holdings, made, now)
     if effects is None:
         return None
     codes = {finding.cause.code for finding in effects.against.get(made.id, ())}
@@ -88,11 +88,11 @@ def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
     """Whether a withdrawal has reached a version."""
     is_reported = any(says_out_of_date(adverse.body) for adverse in holdings.adverse_about({version}))
     record = holdings.get(version, Actuation) if is_reported else None
-    effects = weighed(holdings, record, now) if record is not None else None
+    effects = adverse_effects(holdings, record, now) if record is not None else None
     return effects is not None and is_out_of_date(effects, version)
 
 
-def weighed(holdings: Holdings, version: VersionRecord, now: int) -> AdverseEffects | None:
+def adverse_effects(holdings: Holdings, version: VersionRecord, now: int) -> AdverseEffects | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet.
 
     The intent is not needed. It may have been pruned while a result in another coalition descends from the version.
@@ -173,7 +173,7 @@ def take_back(
     """
     if made.member != author.member or made.header.outcome != "promoted" or taken_back(holdings, made):
         return None
-    wrong = against(holdings, made, now)
+    wrong = version_findings(holdings, made, now)
     if wrong is None or FAILED not in wrong.codes or holdings.get(made.body.intent, Intent) is None:
         return None
     outcome: Literal["rolled_back", "quarantined"] = "quarantined"
@@ -276,7 +276,7 @@ def mark(
     if (
         worst
         and worst not in map(_cause_of, standing)
-        and (findings := against(holdings, made, now)) is not None
+        and (findings := version_findings(holdings, made, now)) is not None
     ):
         # Without a number, the mark could be the same record as one that was taken back in the same second.
         cause: dict[str, Parameter] = (
@@ -293,7 +293,7 @@ def mark(
 
 def marked_for_inputs(holdings: Holdings, version: VersionRecord, now: int) -> Soundness:
     """The worst state of a version's inputs, by the marks that count against it. The inputs need not be held."""
-    effects, inputs = weighed(holdings, version, now), set(map(short, version.body.inputs))
+    effects, inputs = adverse_effects(holdings, version, now), set(map(short, version.body.inputs))
     held = holdings.get_all(effects.ids if effects is not None else (), Observation)
     marks = (r for r in held if r.body.claim == ANCESTOR_FAILED and r.body.parameters.get("input") in inputs)
     return max(map(_cause_of, marks), default=Soundness.SOUND)
@@ -317,7 +317,7 @@ def is_wrong(holdings: Holdings, version: bytes, now: int) -> bool:
     record = holdings.get(version, Actuation)
     if record is None:
         return False
-    findings = against(holdings, record, now)
+    findings = version_findings(holdings, record, now)
     return findings is not None and (bool(findings.codes) or findings.marked)
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.authority.epochs import follow, signers_missing, without_idle
+from comity.attestation.authority.epochs import signers_missing, verify_proposed, without_idle
 from comity.attestation.authority.signing import Signer, key_id, merge_signatures
 from comity.attestation.machines.ballots import Choice, may_commit, may_prepare
 from comity.attestation.machines.holdings import Holdings
@@ -130,7 +130,7 @@ class EpochDrafts:
         keys = {signature.key for signature in record.signatures}
         if known is not None and keys <= {signature.key for signature in known.record.signatures}:
             return False
-        follow(newest, record)
+        verify_proposed(newest, record)
         member = record.header.member
         if member not in newest.members:
             raise VerificationError("author_wrong", f"{member} is no member and drafts no epoch", record.id)
@@ -138,7 +138,7 @@ class EpochDrafts:
         merged = without_idle(newest, both)
         if known is not None and merged.signatures == known.record.signatures:
             return False
-        verified = follow(newest, merged)
+        verified = verify_proposed(newest, merged)
         self._drafts[record.id] = Draft(verified, not signers_missing(newest.body, verified.body, merged))
         self._forget_old(member)
         return True

@@ -358,10 +358,10 @@ def attached_to(intent: VerifiedRecord[Intent], relied: dict[bytes, AnyRecord]) 
     Every member already holds most governance records. A voter that lacks a governance record asks for it.
     """
     records = (relied[i].record for i in sorted(relied))
-    return within(ASK_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution")))
+    return records_within(ASK_BYTES_MAX, (intent.record, *(r for r in records if r.kind.log == "execution")))
 
 
-def within(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
+def records_within(bytes_max: int, records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
     """The first records that fit into a part of a frame: at least one, and at most half of `ASK_RECORDS_MAX`."""
     chosen: list[SignedRecord] = []
     size = 0

@@ -113,7 +113,7 @@ def approvals_named(copy: Observation) -> list[str]:
     return [str(value) for name, value in copy.parameters.items() if name.startswith("approval_")]
 
 
-def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
+def copy_record_id(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
     for record in only(Observation, holdings.about(made.id)):
         if record.member == made.member and record.header.outcome == "observed" and _is_for(record, member):
@@ -131,7 +131,7 @@ def back_to_copy(holdings: Holdings, newest: VersionRecord, member: str) -> list
     versions: list[VersionRecord] = []
     for version in chain([newest], versions_before(holdings, newest)):
         versions.append(version)
-        was_copied = released(holdings, version, member) is not None
+        was_copied = copy_record_id(holdings, version, member) is not None
         if was_copied and "rolled_back" not in taken_back(holdings, version):
             return versions
     return []
@@ -177,7 +177,7 @@ def recipients(holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO)
     return sorted({str(copy.body.parameters.get(MEMBER)) for copy in own})
 
 
-def answers(
+def copy_answers(
     holdings: Holdings, governance: Governance, made: VersionRecord, member: str, t: int
 ) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
     """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
@@ -206,7 +206,7 @@ def classes_for_version(
     return _approver_classes(holdings, governance, credential, version, t) if is_own else ()
 
 
-def lacking(
+def release_needs(
     holdings: Holdings, governance: Governance, version: VersionRecord, member: str, t: int
 ) -> ReleaseNeeds:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count.
@@ -234,7 +234,7 @@ def lacking(
         name for person in people for name in _approver_classes(holdings, governance, person, version, t)
     }
     approved -= set(each_version)
-    for record, names in answers(holdings, governance, version, member, t) if each_version else ():
+    for record, names in copy_answers(holdings, governance, version, member, t) if each_version else ():
         approved.update(names if record.body.claim == RELEASED_TO else ())
     agreed = {record.member for record in heard if _is_of_organization(governance, record)}
     transitions = _transitions(holdings, version.body.asset, state.purpose, t)

@@ -40,8 +40,8 @@ from comity.attestation.machines.records_for_ask import (
     RecordsForAsk,
     attached_to,
     gather,
+    records_within,
     votes_wait_s,
-    within,
 )
 from comity.attestation.machines.tracked_intent import (
     ENDED,
@@ -49,8 +49,8 @@ from comity.attestation.machines.tracked_intent import (
     Standing,
     TrackedIntent,
     decisive,
+    next_batch,
     pause_after,
-    some_of,
 )
 from comity.attestation.machines.voter import adverse_to, build_case
 from comity.protocol.bodies.execution import Claim, Intent, Observation, Permit, Refusal, Vote
@@ -432,7 +432,9 @@ class Requester:
             return self._conclude(now, tracked)
         # Send the same ask, with the same t, together with the records that the voter lacks.
         first_attached = () if sent else tracked.attached
-        lacked = within(FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted)))
+        lacked = records_within(
+            FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted))
+        )
         sent.update(record.id for record in lacked)
         attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
         resend = SendAsk(tracked.ask.record, attached, (event.member,))
@@ -633,7 +635,7 @@ class Requester:
         concerned = [
             tracked for tracked in self.under_way() if tracked.is_waiting() and tracked.meanwhile is not None
         ]
-        batch = some_of(concerned)
+        batch = next_batch(concerned)
         effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
         for tracked in batch:
             reachable, tracked.meanwhile = tracked.meanwhile, None
@@ -727,7 +729,7 @@ class Requester:
                 effects.extend(self._expire(tracked))
             elif tracked.ask_next is not None and now >= tracked.ask_next and tracked.standing != "asking":
                 due.append(tracked)
-        batch = some_of(due)
+        batch = next_batch(due)
         for tracked in batch:
             effects.extend(self._ask(now, tracked))
         return (*effects, WakeAt(now)) if len(batch) < len(due) else tuple(effects)

@@ -167,7 +167,7 @@ def pause_after(asks: int) -> float:
     return min(ASK_BACKOFF_S_MIN << min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
 
 
-def some_of(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
+def next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
     """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
     return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
 

@@ -36,7 +36,7 @@ _CrossingVoucher = tuple[str, AcceptedVoucher | Finding | None]
 """A stand-in with the voucher of one crossing, or why that is missing. None if the crossing cannot have one."""
 
 
-def stated(holdings: Holdings, governance: Governance, made: Input) -> GovernanceState:
+def vouched_state(holdings: Holdings, governance: Governance, made: Input) -> GovernanceState:
     """The state of a version as a voucher states it: without classes of authority, and without names of assets."""
     relied, _ = lineage_of((made.actuation.id,), holdings.get)
     classed: dict[tuple[str, str], set[bytes]] = {}
@@ -75,7 +75,7 @@ class VoucherChecker:
             # Its owners may not have seen this version yet, and then its own mark is still to come.
             if any(is_wrong(holdings, i, self._t) for i in (version, *checked.actuation.body.inputs)):
                 return refuse("version_unsound", **version_named(checked.actuation))
-            state = stated(holdings, governance, checked)
+            state = vouched_state(holdings, governance, checked)
             # A policy may have taken a class off a column since the crossing. Its voucher can still be renewed.
             as_crossed = msgspec.structs.replace(state, column_classes=crossing.state.column_classes)
             if as_crossed != crossing.state or not covers(crossing.state, state):

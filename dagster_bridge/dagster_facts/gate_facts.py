@@ -17,7 +17,7 @@ import msgspec
 from comity.node.client import ContextForm, SourcesForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import sha256
-from comity.steps.evidence.sources import form_of
+from comity.steps.evidence.sources import sources_form
 from comity.steps.storage.port import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
@@ -99,7 +99,7 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         purposes=purposes,
         unseen=unseen,
         pooled=tuple(sorted({name for facts in gates for name in facts.pooled})),
-        sources=form_of(sources),
+        sources=sources_form(sources),
         # If two files have governed an asset, only its step knows which was the last.
         asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in pairs),
     )

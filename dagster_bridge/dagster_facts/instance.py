@@ -78,7 +78,9 @@ def project_instance() -> dg.DagsterInstance:
     return cast("dg.DagsterInstance", kind.get() if is_dagster_home_set() else kind.ephemeral())
 
 
-def described_by(run: dg.DagsterRun, workspace: Workspace | None) -> tuple[Any, Mapping[str, object]] | None:
+def graph_and_metadata(
+    run: dg.DagsterRun, workspace: Workspace | None
+) -> tuple[Any, Mapping[str, object]] | None:
     """The asset graph and the metadata of the definitions that a run was launched from; None without a code location.
 
     Raises:

@@ -151,7 +151,7 @@ def variables_in(folder: Path) -> dict[str, str]:
     return get_env_var_dict(str(folder))
 
 
-def values_in(folder: Path) -> dg.IOManager:
+def pickling_manager(folder: Path) -> dg.IOManager:
     """Dagster's own IO manager for values in files below a folder.
 
     The public way to make it, from `dg.FilesystemIOManager`, needs a context that brings a Dagster instance of its own.
@@ -165,7 +165,9 @@ def location_of(run: dg.DagsterRun) -> str:
     return origin.repository_origin.code_location_origin.location_name if origin is not None else ""
 
 
-def check_found(context: StepExecutionContext, result: dg.AssetCheckResult) -> tuple[dg.AssetKey, str, bool]:
+def check_of_result(
+    context: StepExecutionContext, result: dg.AssetCheckResult
+) -> tuple[dg.AssetKey, str, bool]:
     """Return the asset and the name of the check behind a result, and whether the check blocks downstream assets.
 
     Raises:
@@ -252,7 +254,7 @@ def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.Ab
     )
 
 
-def say_of_partitions(
+def add_partition_metadata(
     context: StepExecutionContext, key: dg.AssetKey, by_partition: Mapping[str, Mapping[str, object]]
 ) -> None:
     """Add metadata to the materialization of each partition, or of the whole asset if the partition is empty.

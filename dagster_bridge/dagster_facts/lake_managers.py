@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.project_managers import files_of, is_database, of_partition, to_load
+from comity.dagster_bridge.dagster_facts.project_managers import (
+    files_of,
+    is_database,
+    loading_context,
+    of_partition,
+)
 
 if TYPE_CHECKING:
     from comity.steps.lakes.port import Lake, Where
@@ -39,7 +44,7 @@ def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
     from comity.steps.lakes.iceberg import iceberg_in
 
     is_input = isinstance(context, dg.InputContext)
-    loading: Any = of_partition(context, partition) if is_input else to_load(context, None, partition)
+    loading: Any = of_partition(context, partition) if is_input else loading_context(context, None, partition)
     if kind == _POLARS:
         path = (files_of(manager, loading) or {})[partition]
         is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")

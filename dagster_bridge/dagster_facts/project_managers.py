@@ -29,7 +29,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     StepExecutionContext,
     current_step,
     partition_loading_context,
-    values_in,
+    pickling_manager,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import named_inputs
 from comity.protocol.writing.identifiers import sha256
@@ -82,7 +82,7 @@ def for_partition(context: dg.InputContext, partition: str, metadata: Mapping[st
     return cast("dg.InputContext", clone)
 
 
-def to_load(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
+def loading_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
     """The context in which an IO manager loads what it has just stored, as a value of the same type."""
     storing: Any = context
     partitioned = storing.asset_partitions_def if partition else None
@@ -211,7 +211,7 @@ def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None
     """
     partition = partitions_in(storing)[0]
     try:
-        table: Any = manager.load_input(to_load(storing, value, partition))
+        table: Any = manager.load_input(loading_context(storing, value, partition))
     except NotImplementedError:
         return None
     except Exception as exc:
@@ -408,7 +408,7 @@ class PickledValues:
     """
 
     def __init__(self, instance: dg.DagsterInstance) -> None:
-        self.manager: Any = values_in(Path(instance.storage_directory()))
+        self.manager: Any = pickling_manager(Path(instance.storage_directory()))
 
     def write(self, context: dg.OutputContext, value: object) -> None:
         self.manager.handle_output(context, value)

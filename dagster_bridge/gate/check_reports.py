@@ -10,7 +10,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
-    check_found,
+    check_of_result,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.node.client import CheckForm, NodeClient, NodeError
@@ -48,7 +48,7 @@ class CheckReports:
         """
         for check_result in _results_in(result):
             try:
-                key, check, is_blocking = check_found(context, check_result)
+                key, check, is_blocking = check_of_result(context, check_result)
             except DagsterInvariantViolationError:
                 # The check was not selected. Dagster raises an error, or only logs it.
                 continue

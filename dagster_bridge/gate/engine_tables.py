@@ -26,7 +26,7 @@ from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
-from comity.steps.permits.obligations import all_obliged, require_alike
+from comity.steps.permits.obligations import count_obligations, require_alike
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.storage.port import MeasuredVersion
@@ -265,7 +265,7 @@ def require_together(permitted: Sequence[PermittedOutput]) -> None:
         (output.obligations, output.values) == (permitted[0].obligations, permitted[0].values)
         for output in permitted
     )
-    by_row = is_same and not (permitted and all_obliged(permitted[0].obligations))
+    by_row = is_same and not (permitted and count_obligations(permitted[0].obligations))
     require_alike([replace(output, obligations=[]) for output in permitted] if by_row else permitted)
 
 

@@ -78,7 +78,7 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
-from comity.steps.course.column_copies import advise
+from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import with_sources
@@ -199,7 +199,7 @@ class Gate:
         if key is None:
             return output
         if self._cached_answer(context).in_audit_mode and not isinstance(output.value, NO_ROWS):
-            advise(self.client(), name_in(context, key), lambda: output.value)
+            report_contact_columns(self.client(), name_in(context, key), lambda: output.value)
         if step is None or not step.has_permit:
             return output
         outcome_before = step.answer.outcome

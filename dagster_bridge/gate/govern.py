@@ -43,7 +43,7 @@ from comity.steps.evidence.measurement import (
     pass_on_distributions,
     take_over_distributions,
 )
-from comity.steps.evidence.sources import form_of
+from comity.steps.evidence.sources import sources_form
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.node_place import NodePlace, chosen_place
 from comity.steps.node_access.preview_choice import PREVIEW
@@ -162,7 +162,7 @@ def _facts_for_launcher(definitions: dg.Definitions, gate: Gate) -> GateFacts:
         stores=dict(sorted(options.stores.items())),
         unseen=tuple(sorted(options.unseen)),
         purposes=dict(sorted(options.purpose.of_assets.items())),
-        sources=form_of({name: source.lists for name, source in sources.items()}),
+        sources=sources_form({name: source.lists for name, source in sources.items()}),
         pooled=tuple(sorted(pooled_assets(definitions))),
     )
 

@@ -32,7 +32,7 @@ from comity.dagster_bridge.gate.output_stores import (
     writer_of,
 )
 from comity.dagster_bridge.gate.preview_writes import written_in_place
-from comity.dagster_bridge.gate.subject_columns import require_tables
+from comity.dagster_bridge.gate.subject_columns import require_indexable
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
@@ -350,7 +350,7 @@ class GovernedStep(Course):
         in_engines = self._check_engine_outputs(context) if self.dbt is None else set[dg.AssetKey]()
         outside_engines = [(name, key) for name, key in op_outputs if key not in in_engines]
         # An asset that names a column of data subjects is refused if Comity will not see its rows.
-        require_tables(context, outside_engines, self.answer)
+        require_indexable(context, outside_engines, self.answer)
         if self.dbt is not None:
             starting = self._permitted_models(context, keys)
             # If the permit relies on the code's authors or reviews, the source files must not change.

@@ -19,7 +19,7 @@ from comity.protocol.writing.spelling import with_article
 from comity.steps.course.output import KeptOutput
 from comity.steps.course.saved_output import SavedOutput
 from comity.steps.dbt.plan import BuiltModel
-from comity.steps.engines.restricting import taken_out
+from comity.steps.engines.restricting import withheld_report
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import declared_content
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, with_older_rows
@@ -35,7 +35,7 @@ class ModelOutput(KeptOutput):
 
     def stored(self) -> Mapping[str, MeasuredVersion]:
         built = cast("BuiltModel", self.value)
-        self.restricted = taken_out(built.columns_withheld, built.rows_withheld, self.permitted[0])
+        self.restricted = withheld_report(built.columns_withheld, built.rows_withheld, self.permitted[0])
         return {
             slot.partition: with_older_rows(content_of(built, slot.partition), kept=built.keeps_rows)
             for slot in self.slots

@@ -14,7 +14,7 @@ from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedSte
 from comity.node.client import RefusalForm
 from comity.protocol.bodies.engine_media_types import enforcement_of
 from comity.steps.course.versions import NewVersion
-from comity.steps.course.withheld_messages import left_out
+from comity.steps.course.withheld_messages import withheld_sentences
 
 RECORD: Final = "comity/record"
 """On a materialization: the id of its signed record. If the step wrote several partitions, the ids by partition."""
@@ -35,7 +35,7 @@ NOT_COPIED: Final = "comity/not_copied"
 
 def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
     """Name the columns and count the rows that are not written, in the log of the run."""
-    for level, sentence in left_out(name, written):
+    for level, sentence in withheld_sentences(name, written):
         log.log(level, "Comity: %s", sentence)
 
 

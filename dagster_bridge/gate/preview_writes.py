@@ -16,7 +16,7 @@ from comity.dagster_bridge.dagster_facts.returned_values import SCOPES, syntax_o
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.output_stores import BindsContent, PreviewWrites, manager_of, writer_of
 from comity.node.client import TermForm
-from comity.node.client.local_node import REALM, LocalNode, answers
+from comity.node.client.local_node import REALM, LocalNode, is_listening
 from comity.steps.course.errors import StepRefused
 
 _RESULT: Final = "MaterializeResult"
@@ -96,7 +96,7 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
     Such a step returns no value, or its IO manager may store outside the folders of the node and Dagster's instance.
     Checks, observations and values that ops pass on in files are allowed. So is any step if `writes` is `allow`.
     """
-    if not answers(node.home):
+    if not is_listening(node.home):
         context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
     if review_warning := node.said_of_reviews():
         context.log.warning("Comity: %s", review_warning)

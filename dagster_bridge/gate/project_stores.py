@@ -21,9 +21,9 @@ from comity.dagster_bridge.dagster_facts.internals import (
     NoValueSentinel,
     Shield,
     StepExecutionContext,
+    add_partition_metadata,
     as_storing,
     drop_attached,
-    say_of_partitions,
 )
 from comity.dagster_bridge.dagster_facts.project_managers import (
     files_of,
@@ -283,7 +283,7 @@ class ProjectStores:
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():
                 versions = engine_outputs.TableOutput(step, step_context, key, output).write()
-                say_of_partitions(step_context, key, _report_versions(step, context, versions))
+                add_partition_metadata(step_context, key, _report_versions(step, context, versions))
         else:
             self._record_kept(step, context, key, output)
 
@@ -329,7 +329,7 @@ class ProjectStores:
         else:
             kept_output.record()
             metadata = _report_versions(step, context, kept_output.versions)
-        say_of_partitions(step_context, key, metadata)
+        add_partition_metadata(step_context, key, metadata)
 
 
 def _hand_over_stored(

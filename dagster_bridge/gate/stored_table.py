@@ -19,17 +19,17 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     files_of,
     has_files,
     is_database,
+    loading_context,
     replaces_whole,
     storing_context,
     table_kept,
-    to_load,
 )
 from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
+from comity.steps.project_stores.kept_content import UNREAD, KeptTable, with_shape
 from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
@@ -114,7 +114,7 @@ def _read_back(
     Raises as `stored_content`.
     """
     partition = under_permit.permitted.partition
-    loading, paths = to_load(context, value, partition), files_of(manager, context)
+    loading, paths = loading_context(context, value, partition), files_of(manager, context)
     try:
         content, loaded = kept_by(manager, loading, lambda: handed_over.hashes)
         # A frame that is kept as it is may give other rows each time.
@@ -128,7 +128,7 @@ def _read_back(
         from comity.steps.project_stores.spark_frames import release
 
         release(value, loaded)
-    content = shaped(content, value if loaded is UNREAD else loaded, handed_over.restricted)
+    content = with_shape(content, value if loaded is UNREAD else loaded, handed_over.restricted)
     has_only_new_rows = paths is not None and (replaces_whole(manager) or not handed_over.had_data)
     if under_permit.needs_place(type(value)):
         # The value has no rows. The caller has checked the declared place.

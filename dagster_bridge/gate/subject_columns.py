@@ -22,7 +22,7 @@ from comity.steps.course.errors import WriteRefused
 from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 
 
-def require_tables(
+def require_indexable(
     context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepAnswer
 ) -> None:
     """Raise `WriteRefused` if an asset names a column of subjects, and is a dbt model or has no value.

@@ -26,10 +26,10 @@ from comity.dagster_bridge.dagster_facts.asset_facts import (
 from comity.dagster_bridge.dagster_facts.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
+    add_partition_metadata,
     current_step,
     gate_of,
-    say_of_partitions,
-    values_in,
+    pickling_manager,
 )
 from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, instance_of, partitions_in
 from comity.dagster_bridge.gate.failures import as_failures
@@ -285,7 +285,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if len(written) > 1:
             # The records of all would be in the event of each.
             records = {version.slot.partition: records_of([version]) for version in written}
-            say_of_partitions(context.step_context, context.asset_key, records)
+            add_partition_metadata(context.step_context, context.asset_key, records)
         context.add_output_metadata(metadata)  # pyright: ignore[reportUnknownMemberType]
 
     @as_failures()
@@ -438,7 +438,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         # It holds whole values, as no permit has restricted them yet.
         folder = self._folder() / INTERMEDIATE_FOLDER
         make_private(folder)
-        return values_in(folder)
+        return pickling_manager(folder)
 
 
 def _step_of_op(context: StepExecutionContext) -> GovernedStep | None:

@@ -11,9 +11,9 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import (
     StepExecutionContext,
+    add_partition_metadata,
     current_step,
     gate_of,
-    say_of_partitions,
 )
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooling, pools
 from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, storing_context
@@ -155,7 +155,7 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
         QUESTION: dg.MetadataValue.text(outcome.question.question),
         SITES: dg.MetadataValue.json({site: answer.state for site, answer in outcome.sites.items()}),
     }
-    say_of_partitions(context, key, {"": metadata})
+    add_partition_metadata(context, key, {"": metadata})
 
 
 def _gate(context: StepExecutionContext) -> Gate:
@@ -180,12 +180,12 @@ def _gate(context: StepExecutionContext) -> Gate:
 
 
 def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolRequest, coalition: str) -> Outcome:
-    from comity.steps.pooling.asking import in_words, pooled
+    from comity.steps.pooling.asking import pooled, site_state_text
 
     try:
         client = gate.client().within(coalition)
         return pooled(
-            client, wish, lambda site, answer: context.log.info("Comity: %s", in_words(site, answer))
+            client, wish, lambda site, answer: context.log.info("Comity: %s", site_state_text(site, answer))
         )
     except StepDeferred as exc:
         if "answer_missing" not in exc.codes:

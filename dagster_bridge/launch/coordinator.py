@@ -39,9 +39,9 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     HOLD_TAG,
     LAUNCH_TAG,
     REASON_TAG,
+    end_hold_tags,
     equal_run_tags,
     hold_tags,
-    over_tags,
     released_tags,
     table_of,
     time_of,
@@ -132,7 +132,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             tell(self._instance, run, message, table_of(decision), type(self))
         cancelled = super().cancel_run(run_id)
         if cancelled:
-            self._instance.add_run_tags(run_id, over_tags(run.tags))
+            self._instance.add_run_tags(run_id, end_hold_tags(run.tags))
         if launcher is not None:
             launcher.tell_end(run_id)
         return cancelled
@@ -171,7 +171,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             message = (
                 f"Held for {launcher.hold_max_s} s, which is as long as a run is held. {words_of(decision)}"
             )
-            self._instance.add_run_tags(run.run_id, over_tags(run.tags))
+            self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
             tell(self._instance, run, message, table_of(decision), type(self))
             fail(self._instance, run, message)
             launcher.tell_end(run.run_id)
@@ -212,7 +212,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
         decision = _decision(run, standing)
         message = "Comity: an intent that this run waits for was withdrawn at the node"
-        self._instance.add_run_tags(run.run_id, over_tags(run.tags))
+        self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
         tell(self._instance, run, message, table_of(decision), type(self))
         self._instance.report_run_canceled(run, message)
         launcher.tell_end(run.run_id)
@@ -223,7 +223,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         except (NodeError, ConfigError):
             return
         for run in ended_among(self._instance, remembered):
-            self._instance.add_run_tags(run.run_id, over_tags(run.tags))
+            self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
             launcher.tell_end(run.run_id)
 
     # Interrupted launches

@@ -24,10 +24,10 @@ from comity.dagster_bridge.dagster_facts.instance import (
     LaunchRunContext,
     ResumeRunContext,
     RunLauncher,
-    described_by,
     enqueue_again,
     fail,
     going_runs,
+    graph_and_metadata,
     inner_launcher,
     retry_tags,
     tell,
@@ -50,9 +50,9 @@ from comity.dagster_bridge.launch.run_tags_and_log import (
     RELEASED,
     RUNS_NAMED_MAX,
     decided_tags,
+    end_hold_tags,
     equal_run_tags,
     hold_tags,
-    over_tags,
     runs_named,
     table_of,
     time_of,
@@ -294,7 +294,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if current is None or current.is_finished:
                 self.tell_end(run.run_id)
             if current is not None and current.is_finished:
-                instance.add_run_tags(run.run_id, over_tags(current.tags))
+                instance.add_run_tags(run.run_id, end_hold_tags(current.tags))
             return
         if current.tags.get(LAUNCH_TAG) != mark:
             # This launch took so long that another process launches the run now.
@@ -310,7 +310,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 self._refuse(current, decision)
 
     def _ask(self, run: dg.DagsterRun, workspace: Workspace | None) -> Decision:
-        described = described_by(run, workspace)
+        described = graph_and_metadata(run, workspace)
         if described is None:
             return PROCEED
         graph, metadata = described
@@ -363,7 +363,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return held("config_wrong", str(exc))
 
     def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: Decision) -> None:
-        tags = {LAUNCH_TAG: HANDED} | over_tags(run.tags) | retry_tags(self._instance, run)
+        tags = {LAUNCH_TAG: HANDED} | end_hold_tags(run.tags) | retry_tags(self._instance, run)
         if REASON_TAG in run.tags or OUTCOME in run.tags:
             # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
             tags |= decided_tags(decision) | {REASON_TAG: PERMITTED}
@@ -411,7 +411,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             " not held"
         )
         cause = TermForm("equal_run", {"run": other.run_id}, message=message.removeprefix("Comity: "))
-        self._instance.add_run_tags(run.run_id, over_tags(run.tags) | equal_run_tags(other.run_id, message))
+        self._instance.add_run_tags(
+            run.run_id, end_hold_tags(run.tags) | equal_run_tags(other.run_id, message)
+        )
         metadata = table_of(replace(decision, causes=(cause, *decision.causes)))
         link = {"comity/run": dg.MetadataValue.dagster_run(other.run_id)}
         tell(self._instance, run, message, metadata | link, type(self))
@@ -427,7 +429,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._end(run, decision, words_of(decision))
 
     def _end(self, run: dg.DagsterRun, decision: Decision, message: str) -> None:
-        self._instance.add_run_tags(run.run_id, over_tags(run.tags) | decided_tags(decision))
+        self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags) | decided_tags(decision))
         self._tell(run, decision)
         fail(self._instance, run, message)
 
@@ -450,7 +452,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             for number, run_id in enumerate(created[:RUNS_NAMED_MAX])
         }
         self._instance.add_run_tags(
-            run.run_id, over_tags(run.tags) | decided_tags(decision) | {NARROWED_TAG: runs_named(created)}
+            run.run_id, end_hold_tags(run.tags) | decided_tags(decision) | {NARROWED_TAG: runs_named(created)}
         )
         self._tell(run, decision, links)
         for run_id in created:

@@ -106,7 +106,7 @@ def released_tags() -> dict[str, str]:
     return {HOLD_TAG: RELEASED, NEEDS: NO_NEEDS}
 
 
-def over_tags(tags: Mapping[str, str]) -> dict[str, str]:
+def end_hold_tags(tags: Mapping[str, str]) -> dict[str, str]:
     """Tags of a run that was held and will never be held again; empty if it was never held."""
     return released_tags() | {HELD_SINCE_TAG: NOT_HELD} if HOLD_TAG in tags else {}
 

@@ -216,7 +216,7 @@ def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
         if (
             tracked is None
             or tracked.permit is None
-            or filing.wants_asking(coalition, own)
+            or filing.has_lapsed_permit(coalition, own)
             or _is_judged_otherwise(coalition, tracked)
         ):
             coalition.ask_again(own)

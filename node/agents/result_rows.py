@@ -16,7 +16,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.invalidation import versions_before
 from comity.attestation.machines.pooling import question_behind, terms_named
-from comity.attestation.machines.releasing import released
+from comity.attestation.machines.releasing import copy_record_id
 from comity.node.agents.runners import Runners
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.copy_status import look_request, reason_of, results_of
@@ -27,7 +27,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
-from comity.node.facts.result_viewers import classes_to_look
+from comity.node.facts.result_viewers import viewer_classes
 from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files, subject_indexes
@@ -146,7 +146,7 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
     if not is_a(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
         raise Refused("look_refused", "the record is not a request to look at one version", 409)
     version = held_version(core, header.subject[0])
-    may_look = credential is not None and classes_to_look(core, version, credential)
+    may_look = credential is not None and viewer_classes(core, version, credential)
     request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
     count = len(core.store.about(version.id, "observation", member=version.member, limit=STATEMENTS_MAX))
     is_same_content = signed.body.shown == version.body.content.digest
@@ -177,7 +177,7 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
             old
             for old in versions_before(core.holdings, version)
             for result in results
-            if released(core.holdings, old, result.to)
+            if copy_record_id(core.holdings, old, result.to)
         ),
     )
     before = next((old for old in earlier if old.body.generation < body.generation), None)

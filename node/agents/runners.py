@@ -20,7 +20,14 @@ import trio
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings, in_memory
+from comity.node.client.runner_forms import (
+    Done,
+    Job,
+    Program,
+    ProgramEndedError,
+    RunnerSettings,
+    sealed_extracts_folder,
+)
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.protocol.errors import ConfigError
@@ -48,8 +55,8 @@ def _delete(extracts: Path, name: str = "") -> None:
     """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
-        shutil.rmtree(in_memory(extracts, make=False) / name, ignore_errors=True)
-        in_memory(extracts, make=False).rmdir()
+        shutil.rmtree(sealed_extracts_folder(extracts, make=False) / name, ignore_errors=True)
+        sealed_extracts_folder(extracts, make=False).rmdir()
 
 
 @dataclass(slots=True)

@@ -17,14 +17,14 @@ from comity.node.agents.delegations import agent_of, agent_under
 from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall, clear_extract
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
-from comity.node.api.context import RequestContext, brought
+from comity.node.api.context import RequestContext, fetch_lineage
 from comity.node.clearance.clearing import Cleared
 from comity.node.client import agent_forms as forms
 from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
 from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
-from comity.node.facts.agents import parted, requests_of
+from comity.node.facts.agents import read_and_write_patterns, requests_of
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.step_answers import PERMITTED
 from comity.node.intents.deciding.explanations import explain_step
@@ -154,7 +154,7 @@ class _Call(PermittedCall):
         agent, member = self.agent, self.agent.first.member
         self._set_purpose(wanted.purpose)
         for service in self.at.service.all():
-            await step_requests.look_around(service)
+            await step_requests.fetch_partner_heads(service)
         shown: list[forms.AgentTable] = []
         described: list[Described] = []
         after, size, cut = wanted.after and asset_id(agent.core, wanted.after), 0, False
@@ -174,7 +174,10 @@ class _Call(PermittedCall):
             ],
             cut=cut,
             message="there are more tables: call again with `after`, or choose some with `containing`" * cut,
-            may_make=[pattern.removeprefix(f"{member}/") for pattern in parted(member, agent.patterns())[1]],
+            may_make=[
+                pattern.removeprefix(f"{member}/")
+                for pattern in read_and_write_patterns(member, agent.patterns())[1]
+            ],
             purposes=list(agent.first.body.purposes),
             rows_max=await self._in_core(agent.rows_max),
             requests_left=await self._in_core(agent.requests_left),
@@ -259,7 +262,7 @@ class _Call(PermittedCall):
 
     async def _version(self, name: str) -> tuple[Any, bytes]:
         core, version = await self._in_core(tool_answers.newest_of, self.agent, name)
-        return core, await brought(self.at.service.of(core), version.hex())
+        return core, await fetch_lineage(self.at.service.of(core), version.hex())
 
     async def _earlier(self, request: str) -> AgentRequest:
         earlier = await self._in_core(requests_of(self.at.core).get, request)

@@ -21,7 +21,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.exchange.bundle import close
+from comity.protocol.exchange.bundle import with_dependencies
 from comity.protocol.exchange.frames import (
     Answer,
     AskVotesFrame,
@@ -78,7 +78,7 @@ async def checkpoint(at: In) -> Response:
 
 
 def _missing_records(core: CoalitionCore, ids: list[bytes]) -> tuple[bytes, ...]:
-    return close(ids, core.holdings.get)[1]
+    return with_dependencies(ids, core.holdings.get)[1]
 
 
 async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChecked:

@@ -50,8 +50,8 @@ from comity.node.facts import published_assets
 from comity.node.facts.compared_columns import compared_columns
 from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
-from comity.node.intents.deciding.explanations import explain_step, perhaps_read
-from comity.node.intents.drafting.shares import is_under_observation, observed_shares
+from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
+from comity.node.intents.drafting.shares import audit_mode_shares, is_step_in_audit_mode
 from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
     actuations,
@@ -86,7 +86,7 @@ async def submit(at: At, form: StepForm) -> Response:
 
     def checked() -> tuple[bool, list[str], list[TermForm]]:
         follow_audit_mode(at.core)
-        is_observed = is_under_observation(at.core, form)
+        is_observed = is_step_in_audit_mode(at.core, form)
         is_strict = config.require_published_rules and not is_observed
         return is_observed, *at.project_rules.check(at.core, form, is_strict=is_strict)
 
@@ -113,7 +113,7 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
         with trio.move_on_after(PREPARE_S):
             await api_steps.prepare(at.service, form)
         defaults = await at.service.call(api_steps.defaults_of, core, at.surroundings.config)
-        for coalition, share in (await at.service.call(observed_shares, core, form, defaults)).items():
+        for coalition, share in (await at.service.call(audit_mode_shares, core, form, defaults)).items():
             note = at.of(coalition).observer.note
             await at.service.call(note, coalition, share, defaults, at.service.reachable())
     except StoreError:
@@ -231,7 +231,7 @@ async def release(at: At, form: ReleaseForm) -> Response:
 @routes.get("/kept-results", list_named("KeptResults"))
 async def kept_results(at: At) -> Response:
     """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
-    results = await in_turns(at.service, copies.all_kept(at.core))
+    results = await in_turns(at.service, copies.all_results_to_keep(at.core))
     return json_answer([kept for kept in results if at.worker is None or at.worker.covers(kept.asset)])
 
 
@@ -260,7 +260,7 @@ async def deletion(at: At, form: DeletionForm) -> Response:
 async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided, without asking."""
     await at.admit(form)
-    await api_steps.prepare(at.service, perhaps_read(form))
+    await api_steps.prepare(at.service, with_possible_inputs(form))
     reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:
@@ -281,7 +281,7 @@ async def governed_assets(at: At) -> Response:
 async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
     """The assets that partners publish. With `out_of_date`, also those whose newest version is out of date."""
     for service in at.service.all():
-        await api_steps.look_around(service)
+        await api_steps.fetch_partner_heads(service)
     rows = await at.service.call(remembered_partner_assets, at.core, at.surroundings.home)
     answer = json_answer([row for row in rows if out_of_date or not row.out_of_date])
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
@@ -293,7 +293,7 @@ async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
 async def check(at: At, form: CheckForm) -> Response:
     """Record the result of a check on a version."""
     await at.admit(form)
-    return await at.answer(lambda: verifications.checked_everywhere(at.core, form, at.sent_since()))
+    return await at.answer(lambda: verifications.record_check_everywhere(at.core, form, at.sent_since()))
 
 
 @routes.post("/values", answer_named("PermitValues"))

@@ -188,7 +188,7 @@ async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
     return answer
 
 
-async def brought(service: Service, name: str, partition: str | None = None) -> bytes:
+async def fetch_lineage(service: Service, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
     target = await service.call(record_lookup.target_of, core, name, partition)

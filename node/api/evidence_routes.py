@@ -55,7 +55,7 @@ async def give(at: At, form: EvidenceForm) -> Response:
         written = attestations.attestation(
             core, intent, form.context, sources, answered, form.context_key, form.quoted
         )
-        attestations.replace_evidence(core, intent, written, lapsed=filing.wants_asking(core, intent))
+        attestations.replace_evidence(core, intent, written, lapsed=filing.has_lapsed_permit(core, intent))
         return EvidenceAnswer(written.id.hex())
 
     return await at.answer(given)

@@ -19,7 +19,7 @@ from comity.node.client.governance_forms import (
     StepTrialForm,
 )
 from comity.node.coalition import proposing
-from comity.node.intents.deciding.explanations import explain_step, perhaps_read
+from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.views.policy_trials import core_under, try_decisions
 
 trials = routes_for("reader")
@@ -29,7 +29,7 @@ proposals = routes_for("operator")
 @trials.post("/policy-trials/explanations", answer_named("ExplainAnswer"))
 async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided under a draft of policies."""
-    await prepare(at.service, perhaps_read(form.step))
+    await prepare(at.service, with_possible_inputs(form.step))
     reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:

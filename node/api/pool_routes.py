@@ -13,7 +13,7 @@ from comity.node.api.context import (
     At,
     RecordId,
     RequestContext,
-    brought,
+    fetch_lineage,
     id_of,
     in_turns,
     json_answer,
@@ -110,7 +110,7 @@ async def pooled(at: At, form: PooledForm) -> Response:
     core, version = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
     if not form.with_bundle:
         return json_answer(PooledAnswer())
-    await brought(at.of(core).service, version.id.hex())
+    await fetch_lineage(at.of(core).service, version.id.hex())
     return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, version)))
 
 

@@ -20,7 +20,7 @@ from comity.node.api.context import (
     RecordId,
     RequestContext,
     Unsigned,
-    brought,
+    fetch_lineage,
     id_of,
     in_turns,
     json_answer,
@@ -45,7 +45,7 @@ from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
 from comity.node.views.request_facts import request_facts
 from comity.node.views.result_facts import result_details
-from comity.node.views.version_reports import said_of
+from comity.node.views.version_reports import reports_on
 from comity.node.views.why import why
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import DIGEST_BYTES
@@ -232,14 +232,14 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
         return await at.answer(ancestry.partitions, at.core, slots)
-    target = await brought(at.service, name, partition)
+    target = await fetch_lineage(at.service, name, partition)
     return await at.answer(api_listings.lineage, at.core, target, chosen)
 
 
 @routes.get("/bundles/{name:path}", {200: {"content": {BUNDLE_TYPE: {}}}})
 async def bundle(at: In, name: str, partition: str | None = None) -> Response:
     """A bundle that anybody can verify."""
-    target = await brought(at.service, name, partition)
+    target = await fetch_lineage(at.service, name, partition)
     data = await at.service.call(ancestry.bundle, at.core, target)
     return Response(data, media_type=BUNDLE_TYPE)
 
@@ -247,8 +247,8 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
 @routes.get("/verifications/{name:path}", answer_named("VersionReports"))
 async def said(at: In, name: str, partition: str | None = None) -> Response:
     """The reports for and against a version."""
-    target = await brought(at.service, name, partition)
-    return await at.answer(said_of, at.core, target)
+    target = await fetch_lineage(at.service, name, partition)
+    return await at.answer(reports_on, at.core, target)
 
 
 @routes.get("/why/{name:path}", answer_named("Reasons"))

@@ -110,7 +110,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     for coalition in service.all() if not form.intent else ():
         await fetch_heads(coalition, await service.call(_read_slots, coalition.core, form))
     answer = await service.call(reads.read, core, form)
-    hint = "" if answer.admitted else drafts.observed_hint(core, asset_id(core, form.asset))
+    hint = "" if answer.admitted else drafts.audit_mode_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
         first = replace(first, message=f"{first.message or first.code}; {hint}")
@@ -165,7 +165,7 @@ def _is_attested_in(core: CoalitionCore, forms: Iterable[StepForm]) -> bool:
     return governance is not None and any(governance.governs(asset_id(core, name)) for name in names)
 
 
-async def look_around(service: Service) -> None:
+async def fetch_partner_heads(service: Service) -> None:
     """Ask the partners that are online for the assets that policies name."""
     core = service.core
     names = await service.call(published_names, core)
@@ -193,7 +193,7 @@ def _slot(core: CoalitionCore, name: str, partition: str, realm: str) -> InputSl
 def _read_slots(core: CoalitionCore, form: ReadForm) -> list[InputSlot]:
     """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
     is_known = not core.coalitions.are_several or governs(core, form.asset)
-    return [_slot(core, form.asset, form.partition, reads.read_in(core, form))] if is_known else []
+    return [_slot(core, form.asset, form.partition, reads.realm_of_read(core, form))] if is_known else []
 
 
 async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:

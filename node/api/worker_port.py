@@ -41,7 +41,7 @@ RENEW_EVERY_S: Final = 3_600.0
 log = structlog.get_logger("comity.node.api")
 
 
-def places() -> int:
+def connection_limit() -> int:
     """The number of connections for which this process can open files. It raises its own limit as far as it may."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OTHER_FILES + CONNECTIONS_MAX
@@ -103,7 +103,9 @@ class WorkerPort:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._renew)
                 task_status.started(listener.getsockname()[:2])
-                await serve(app, listener, connections_max=places(), tls=self._tls, answer_s=ANSWER_S)
+                await serve(
+                    app, listener, connections_max=connection_limit(), tls=self._tls, answer_s=ANSWER_S
+                )
 
     def _load(self) -> None:
         load_into(self._tls, server_files(self._home, self._config, self._clock.now()))

@@ -21,7 +21,7 @@ from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters, rows_v1
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import RecordsById
-from comity.node.audit.completeness import derive
+from comity.node.audit.completeness import derive_verdict
 from comity.node.audit.coverage import NAMED_MAX
 from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
 from comity.node.audit.log_files import Stated
@@ -34,7 +34,7 @@ from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
 from comity.node.audit.tables import (
     UNPROVED,
-    finished,
+    finish_row,
     json_line,
     row_key,
     rows_in,
@@ -98,7 +98,7 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
         DecodeError, VerificationError: a file says something else than the records.
     """
     audit = audit_in(folder)
-    verdict = derive(folder, audit, roots, rows_in(folder), told) if audit.log else None
+    verdict = derive_verdict(folder, audit, roots, rows_in(folder), told) if audit.log else None
     checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question)
     sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
@@ -233,7 +233,7 @@ class _RowChecker:
             expected.setdefault(row_key(expected_row), []).append(expected_row)
         for row in rows:
             same = [
-                finished(msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld)
+                finish_row(msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld)
                 for candidate in expected.get(row_key(row), ())
             ]
             differences = [_differences(row, candidate) for candidate in same] or [

@@ -26,7 +26,7 @@ from comity.node.audit.log_files import (
     ids_of,
     key_file_of,
     roots_of,
-    scratch,
+    scratch_database,
 )
 from comity.node.audit.log_verdict import Late, Log, Verdict
 from comity.node.audit.missing_rows import add_missing_rows
@@ -86,7 +86,9 @@ class Prunings:
         return covering is not None
 
 
-def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], progress: OnProgress) -> Verdict:
+def derive_verdict(
+    folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], progress: OnProgress
+) -> Verdict:
     """The verdict on a report with a log. Its files are those that were signed.
 
     Raises:
@@ -284,7 +286,7 @@ def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]
                 late = Late(record.hex(), header.kind, header.member, header.at, absent, header.key in keys)
                 yield record, place, msgspec.json.encode(late)
 
-    with scratch("CREATE TABLE late (id PRIMARY KEY, place, said)") as sets:
+    with scratch_database("CREATE TABLE late (id PRIMARY KEY, place, said)") as sets:
         if sets.executemany("INSERT OR IGNORE INTO late VALUES (?, ?, ?)", late_rows()).rowcount > 0:
             # A record that was pruned and fetched again is a leaf twice. Its first place counts.
             sets.executemany("DELETE FROM late WHERE ? < place AND id = ?", ids_of(folder, stated))

@@ -11,9 +11,9 @@ from typing import Final
 
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit.completeness import add_late, derive
+from comity.node.audit.completeness import add_late, derive_verdict
 from comity.node.audit.folder import STATEMENT, digest_of, verified_statement
-from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_of, roots_of, scratch
+from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_of, roots_of, scratch_database
 from comity.node.audit.log_verdict import Log, Verdict
 from comity.node.audit.statement import Audit, audit_in
 from comity.node.audit.tables import rows_in
@@ -118,7 +118,7 @@ def _earlier_verdict(verdict: Verdict, audit: Audit, earlier: EarlierReport, pro
             f"--after {earlier.name}: Comity cannot compare these reports. This short report has a proof only for"
             f" another report, made at {date_of(named.made)}. Name that report, or ask for a whole report"
         )
-    seen = derive(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), progress)
+    seen = derive_verdict(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), progress)
     nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
         raise ConfigError(f"--after {earlier.name} is a report of {min(nodes[0])}: each node has its own log")
@@ -148,7 +148,7 @@ def _gone(
     earlier: Path, old: Stated, origin: str, same: int, folder: Path, new: Stated
 ) -> tuple[str, dict[bytes, Heading | None]]:
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
-    with scratch("CREATE TABLE gone (id PRIMARY KEY)") as sets:
+    with scratch_database("CREATE TABLE gone (id PRIMARY KEY)") as sets:
         sets.executemany(
             "INSERT OR IGNORE INTO gone VALUES (?)",
             (leaf[1:] for leaf in islice(ids_of(earlier, old, origin), same, None)),

@@ -244,7 +244,7 @@ def headers_of(folder: Path, stated: Stated) -> Iterator[tuple[int, bytes, Headi
         raise wrong(f"the report lacks ids in the range of {HEADERS}")
 
 
-def scratch(tables: str) -> closing[sqlite3.Connection]:
+def scratch_database(tables: str) -> closing[sqlite3.Connection]:
     """A temporary database, for sets that must not grow in memory."""
     connection = sqlite3.connect("")
     connection.executescript(tables)

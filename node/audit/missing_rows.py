@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.log_files import OBSERVATIONS, Stated, headers_of, lines_of, scratch
+from comity.node.audit.log_files import OBSERVATIONS, Stated, headers_of, lines_of, scratch_database
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.matters import NEED_VERSION, is_about_copies, is_answer
 from comity.node.audit.rows import Row
@@ -33,7 +33,7 @@ def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterabl
         The number of own requests of the period that have rows, and no leaf.
     """
     bodies = lines_of(folder / OBSERVATIONS)
-    with scratch(_TABLES) as sets:
+    with scratch_database(_TABLES) as sets:
         search = _Search(sets, audit, rows)
         for _, record, header in headers_of(folder, audit.log or Stated()):
             if header is None or header.member != audit.member:

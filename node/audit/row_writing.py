@@ -11,7 +11,7 @@ from comity.attestation.bundles.roots import Roots
 from comity.node.audit import matters as found
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import Bundler
-from comity.node.audit.completeness import derive
+from comity.node.audit.completeness import derive_verdict
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of
 from comity.node.audit.past_governance import PastGovernance
@@ -21,7 +21,7 @@ from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit
 from comity.node.audit.tables import (
     RULE_KINDS,
-    finished,
+    finish_row,
     json_line,
     row_key,
     rows_in,
@@ -81,7 +81,7 @@ class Writer:
     def conclude(self, progress: OnProgress) -> Verdict:
         """Derive the verdict from the files, as a stranger does, and write the page."""
         roots = Roots(self.store.coalition, 0, self.store.coalition, "", 0)
-        verdict = derive(self.folder, self.audit, roots, rows_in(self.folder), progress)
+        verdict = derive_verdict(self.folder, self.audit, roots, rows_in(self.folder), progress)
         (self.folder / PAGE).write_bytes(page_of(self.audit, self.tally, verdict))
         return verdict
 
@@ -113,7 +113,7 @@ class Writer:
                     self.store.find(bytes.fromhex(hex_id)) for hex_id in row.versions if row.obligations
                 )
                 counted = sum(map(self.store.rows_withheld, filter(None, versions)))
-                self.tally.add(finished(row, name if is_proved else "", counted))
+                self.tally.add(finish_row(row, name if is_proved else "", counted))
                 sheet.write(sheet_line(self.audit, row))
                 lines.write(json_line(row))
         self._batch, self._targets, self.store.read = [], {}, {}

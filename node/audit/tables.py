@@ -22,7 +22,7 @@ COUNTED: Final = "Only this node counted the rows that were withheld."
 RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
-def finished(row: Row, bundle: str, rows_withheld: int) -> Row:
+def finish_row(row: Row, bundle: str, rows_withheld: int) -> Row:
     """Add to a row what does not follow from records."""
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row)
     if rows_withheld or not bundle:

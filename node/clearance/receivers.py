@@ -8,7 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from comity.attestation.machines.pooling import is_withdrawn, offer_behind, question_behind
-from comity.attestation.machines.releasing import COPY_DECLINED, ReleaseNeeds, answers, lacking, released
+from comity.attestation.machines.releasing import (
+    COPY_DECLINED,
+    ReleaseNeeds,
+    copy_answers,
+    copy_record_id,
+    release_needs,
+)
 from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.core.core import CoalitionCore
@@ -129,7 +135,9 @@ def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, result, reader, lacks in request.lacks if request.results else ():
-        for answer, classes in answers(core.holdings, governance_in(core), result, reader, core.clock.now()):
+        for answer, classes in copy_answers(
+            core.holdings, governance_in(core), result, reader, core.clock.now()
+        ):
             if answer.body.claim != COPY_DECLINED:
                 continue
             if set(classes).isdisjoint(lacks.each_version):
@@ -162,7 +170,7 @@ def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 def _times_copied(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
     copies = (
-        holder.holdings.get(released(holder.holdings, twin, receiver))
+        holder.holdings.get(copy_record_id(holder.holdings, twin, receiver))
         for holder, twin in with_twins(core, version)
     )
     return [copy.header.at for copy in copies if copy is not None]
@@ -172,5 +180,6 @@ def _was_approved(lack: MissingReleases) -> bool:
     core, result, reader, _ = lack
     times = _times_copied(core, result, reader)
     return any(
-        not _version_needs(lacking(core.holdings, governance_in(core), result, reader, at)) for at in times
+        not _version_needs(release_needs(core.holdings, governance_in(core), result, reader, at))
+        for at in times
     )

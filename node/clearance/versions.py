@@ -15,7 +15,7 @@ from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
 from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import must_be_sealed
-from comity.node.facts.unconfirmed_restore import waiting
+from comity.node.facts.unconfirmed_restore import restore_refusal
 from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Intent
@@ -117,7 +117,9 @@ def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, version in request.records:
         if core.is_alone and not restore.predates(version.record):
             doubt = f"{core.name} may have changed its rules since, or invalidated this version"
-            yield UnmetCondition.of(waiting(core, doubt, "materialize the asset again"), version.body.asset)
+            yield UnmetCondition.of(
+                restore_refusal(core, doubt, "materialize the asset again"), version.body.asset
+            )
 
 
 def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:

@@ -105,7 +105,9 @@ class LocalNode:
     def said_of_reviews(self) -> str:
         """The sentence for the step that starts the node or brings new rules into force, if a rule needs a review."""
         with contextlib.suppress(OSError, ConfigError):
-            is_new = self.ruled and (self.digest_in_force() != self.rules_digest() or not answers(self.home))
+            is_new = self.ruled and (
+                self.digest_in_force() != self.rules_digest() or not is_listening(self.home)
+            )
             if is_new and any(_NEEDS_REVIEW.search(path.read_bytes()) for path in self.rules.glob("*.cedar")):
                 return "a local node leaves out the rules that need a code review or a voucher. Production does not"
         return ""
@@ -142,7 +144,7 @@ class LocalNode:
         Raises:
             ConfigError: the rules have an error, which is named with its file and line; or the node does not start.
         """
-        if self.digest_in_force() != self.rules_digest() or not answers(self.home):
+        if self.digest_in_force() != self.rules_digest() or not is_listening(self.home):
             self._run("start")
         # `latest_local_node` looks at the time.
         (self.home / _IN_FORCE).touch()
@@ -153,7 +155,7 @@ class LocalNode:
         Raises:
             ConfigError: the node does not start.
         """
-        if not answers(self.home):
+        if not is_listening(self.home):
             self._run("resume")
 
     def _run(self, action: str) -> None:
@@ -161,7 +163,7 @@ class LocalNode:
             self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self.state / "start.lock", self.log) as lock:
                 # Another process may have started it meanwhile.
-                if not answers(self.home) or (
+                if not is_listening(self.home) or (
                     action == "start" and self.digest_in_force() != self.rules_digest()
                 ):
                     # Under the lock: the program of another process must not find this file empty.
@@ -202,7 +204,7 @@ class LocalNode:
             raise ConfigError(str(report["error"]))
 
 
-def answers(home: Path) -> bool:
+def is_listening(home: Path) -> bool:
     """Whether a node listens on the socket of a home."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as tried:
         try:

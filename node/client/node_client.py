@@ -68,7 +68,7 @@ from comity.node.client.node_errors import (
     FormInvalidError,
     NodeNotRunningError,
     TokenWrongError,
-    problem_of,
+    error_of_answer,
 )
 from comity.node.host.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
@@ -650,7 +650,7 @@ class NodeClient:
         finally:
             connection.close()
         if response.status != http.client.OK:
-            problem = problem_of(response.status, data)
+            problem = error_of_answer(response.status, data)
             if isinstance(problem, TokenWrongError) and self._token_file is not None:
                 # Only the client knows the file of the token.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"

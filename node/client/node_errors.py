@@ -138,7 +138,7 @@ HINTS: Final[dict[str, str]] = {
 }
 
 
-def problem_of(status: int, data: bytes) -> NodeError:
+def error_of_answer(status: int, data: bytes) -> NodeError:
     """The error that an answer with another status than 200 describes."""
     try:
         problem = msgspec.json.decode(data, type=Problem)

@@ -55,7 +55,7 @@ class RunnerSettings(msgspec.Struct, frozen=True):
         return Path(f"{self.folder}.cancelled")
 
 
-def in_memory(extracts: Path, *, make: bool = True) -> Path:
+def sealed_extracts_folder(extracts: Path, *, make: bool = True) -> Path:
     """The folder that takes the place of a home's `extracts` for sealed data. Raises as `memory_folder`."""
     return memory_folder(make=make) / f"extracts-{sha256(os.fsencode(extracts)).hex()[:16]}"
 

@@ -38,7 +38,7 @@ class MemberConnectivity:
         return "; ".join(f"{one} and {other} cannot meet" for one, other in self.apart)
 
 
-def meeting(
+def connectivity_of(
     members: AbstractSet[str], dialable: AbstractSet[str], earlier: AbstractSet[str] = frozenset()
 ) -> MemberConnectivity:
     """Derive who meets. `earlier` are the members that run a release which neither relays nor uses a relay."""
@@ -55,7 +55,7 @@ def with_address(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:
 
 def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning]:
     """Warnings about a coalition, from the published addresses of each of its members."""
-    links = meeting(addresses.keys(), with_address(addresses))
+    links = connectivity_of(addresses.keys(), with_address(addresses))
     if links.apart:
         why = ", because no member has an address"
         if any(addresses.values()):

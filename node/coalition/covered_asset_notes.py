@@ -30,7 +30,7 @@ HEADS_READ_MAX: Final = 200_000
 """Partitions that are read to find the assets of one domain. If there are more, the whole domain counts."""
 
 
-def noted(home: Home) -> Reach | None:
+def read_note(home: Home) -> Reach | None:
     """The note of a coalition; None if it is missing or damaged."""
     try:
         return msgspec.json.decode(read_file(home.reach, NOTE_BYTES_MAX)[0], type=Reach)
@@ -40,13 +40,13 @@ def noted(home: Home) -> Reach | None:
 
 def write_note(home: Home, reach: Reach) -> None:
     """Raises: ConfigError: the note cannot be written."""
-    if reach != noted(home):
+    if reach != read_note(home):
         write_file(home.reach, msgspec.json.encode(reach, order="deterministic"))
 
 
 def reach_of(home: Home) -> Reach:
     """The reach of a coalition that is not open: its note, and what its file adds if that can be read."""
-    reach = noted(home)
+    reach = read_note(home)
     with suppress(ConfigError):
         return _with_file(reach, home, read_coalition(home.coalition))
     return reach or Reach(home.within[:16] or "first", home.within)
@@ -92,7 +92,7 @@ class CoveredAssetsKeeper:
         if self._reach is not None and replace(self._reach, assets=frozenset()) == reach:
             return
         # Only the note knows the assets of previews.
-        before = noted(self._home)
+        before = read_note(self._home)
         assets = set(before.assets or ()) if before is not None else set[str]()
         members = (epoch.members.get(core.identity.member) for epoch in core.holdings.chain)
         for domain in {domain for member in members if member is not None for domain in member.namespaces}:

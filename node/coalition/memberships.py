@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from comity.node.client.coalition_choice import COALITIONS_MAX, HomeCoalition, Part, chosen, present
 from comity.node.client.problems import Refused
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.covered_asset_notes import noted, reach_of
+from comity.node.coalition.covered_asset_notes import reach_of, read_note
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
@@ -60,14 +60,14 @@ def unreadable(home: Home) -> dict[Home, ConfigError]:
     return _read(home)[1]
 
 
-def problems(home: Home) -> dict[Home, tuple[str, str]]:
+def coalition_problems(home: Home) -> dict[Home, tuple[str, str]]:
     """The coalitions whose file is unreadable, or for which the node has noted a problem: name and reason of each."""
-    notes = {place: noted(place) for place in home.places()}
+    notes = {place: read_note(place) for place in home.places()}
     out = {place: (note.name, note.problem) for place, note in notes.items() if note and note.problem}
     return out | {place: (reach_of(place).name, str(error)) for place, error in unreadable(home).items()}
 
 
-def belongings(home: Home) -> dict[Home, HomeCoalition]:
+def home_coalitions(home: Home) -> dict[Home, HomeCoalition]:
     """All coalitions of a home. One whose file cannot be read has the name in its note.
 
     Raises:
@@ -90,7 +90,7 @@ def taken_part_in(home: Home) -> list[Membership]:
     return [membership for membership in joined if membership.belonging in parts]
 
 
-def meant(home: Home, named: str = "") -> tuple[Home, str]:
+def chosen_coalition(home: Home, named: str = "") -> tuple[Home, str]:
     """The home with the coalition that is meant, and the id in hex that tells a node so.
 
     If several coalitions or none could be meant, the home raises an error only when a file of one is needed. So a
@@ -101,7 +101,7 @@ def meant(home: Home, named: str = "") -> tuple[Home, str]:
     """
     if not named and not home.has_several:
         return home, ""
-    homes = belongings(home)
+    homes = home_coalitions(home)
     try:
         choice = chosen(list(homes.values()), named)
     except Refused as exc:
@@ -135,7 +135,7 @@ def _may_hold(first: Home, coalition: bytes) -> bool:
     try:
         return read_coalition(first.coalition).coalition == coalition
     except ConfigError:
-        if (note := noted(first)) is not None:
+        if (note := read_note(first)) is not None:
             return note.coalition == coalition.hex()
         if first.coalition.exists():
             raise

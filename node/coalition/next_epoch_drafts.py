@@ -251,7 +251,7 @@ def draft_keys(
     return completed(drafted)
 
 
-def card_in(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
+def card_with_new_key(held: CoalitionFile, newer: CoalitionFile, card: Card) -> Card:
     """The card of a home, with the organization key that a newer epoch gives.
 
     The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the

@@ -136,7 +136,7 @@ def note_sent(home: Home, draft: SignedRecord) -> None:
             _write(path, signed | sent)
 
 
-def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]:
+def unsent_signature(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]:
     """The id of a draft that was signed here, and the files that are known to have the signature.
 
     Args:

@@ -45,7 +45,7 @@ def in_frames(records: Iterable[bytes]) -> Iterator[tuple[bytes, ...]]:
         yield tuple(portion)
 
 
-def are_dear(records: Iterable[SignedRecord]) -> bool:
+def are_slow_to_admit(records: Iterable[SignedRecord]) -> bool:
     """Whether some of the records take so long to admit that other calls should not wait for all of them."""
     return any(record.header.kind in _WITH_RULES for record in records)
 
@@ -67,7 +67,7 @@ def next_portion(
         if id_of(data) in held:
             continue
         portion.append(decode_record(data))
-        if are_dear(portion[-1:]):
+        if are_slow_to_admit(portion[-1:]):
             break
     return portion, position
 

@@ -11,7 +11,7 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Challenge
-from comity.protocol.deciding.evidence import tpm_named
+from comity.protocol.deciding.evidence import tpm_digest
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskChallengeFrame, RecordsFrame, decode_answer
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
@@ -34,7 +34,7 @@ def challenge_for(core: CoalitionCore, request: AskChallengeFrame) -> RecordsFra
     if request.certificate:
         from comity.node.core.tpm_wrapping import wrapped
 
-        named = tpm_named(request.certificate, request.key)
+        named = tpm_digest(request.certificate, request.key)
         blob = wrapped(request.certificate, request.key, secret)
         body = Challenge(salt=NO_SALT, nonce=sha256(secret), tpm=named, wrapped=blob)
     return RecordsFrame(records=(core.identity.author.write("challenge", body, core.clock.now()).encoded(),))

@@ -60,7 +60,7 @@ from comity.node.core.outgoing import (
 from comity.node.core.past_intents import UNDER_WAY_MAX, past_intent, past_intents
 from comity.node.core.pending_approvals import PendingApprovals
 from comity.node.core.restored_credentials import RestoreState
-from comity.node.core.verified_feed import VerifiedFeed, collecting_later
+from comity.node.core.verified_feed import VerifiedFeed, gc_paused
 from comity.node.core.voucher_state import VoucherState, file_carried, offer_vouchers, read_vouchers
 from comity.node.store.head_names import is_for_all
 from comity.node.store.queries import Store, about_of_all
@@ -165,7 +165,7 @@ class CoalitionCore(BaseCore):
 
     def _read_governance(self) -> None:
         """Verify the stored governance records that are new, and take note of those that were verified before."""
-        with collecting_later():
+        with gc_paused():
             self.holdings.expect(self._verified.known())
             for page in self._verified.rest():
                 wanted = (record for record in page if record.header.kind != "epoch")

@@ -55,7 +55,7 @@ def proofs_of_two_histories(
     return valid
 
 
-def seen(core: CoalitionCore) -> tuple[bytes, ...]:
+def cosigned_notes(core: CoalitionCore) -> tuple[bytes, ...]:
     """The newest notes that this node has cosigned of this coalition's logs, for another witness to compare."""
     ranked: list[tuple[int, bytes]] = []
     for node in {certificate.node for certificate in certificates(core)}:
@@ -72,7 +72,7 @@ def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> Cosigne
         DecodeError: the request is malformed.
     """
     # Most notes equal those of this node, and need no verification.
-    known, notes = certificates(core), sorted(set(frame.seen).difference(seen(core)))
+    known, notes = certificates(core), sorted(set(frame.seen).difference(cosigned_notes(core)))
     others = filter(None, (signed_checkpoint(note, known) for note in notes))
     _accuse(core, (two_histories(held, new) for new in others if (held := _cosigned(core, new, known))))
     core.log.compare(notes, certificates(core, core.identity.node))

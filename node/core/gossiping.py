@@ -128,10 +128,10 @@ class GossipTask:
         connected = self._service.connected_nodes()
         if author in connected:
             return [author]
-        return others(self._service.core.identity.node, about, connected, turn)
+        return fallback_sources(self._service.core.identity.node, about, connected, turn)
 
 
-def others(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
+def fallback_sources(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
     """The nodes to ask for announced records if the author of the notice is not connected.
 
     The choice depends on the asking node and on the records. If all nodes asked the same few nodes, these few could

@@ -85,7 +85,7 @@ def standing_heads(
         before = newest.get(head.partition)
         if before is None or realm not in APART or before.generation < head.generation:
             newest[head.partition] = head
-    return [at_hand(core, newest[key]) or newest[key] for key in sorted(newest)]
+    return [readable_head(core, newest[key]) or newest[key] for key in sorted(newest)]
 
 
 def newest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> dict[C, bytes]:
@@ -95,7 +95,7 @@ def newest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> 
     return {core: head.actuation for core, head in heads.items() if head.generation == highest}
 
 
-def at_hand(core: BaseCore, head: Head) -> Head | None:
+def readable_head(core: BaseCore, head: Head) -> Head | None:
     """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
     holdings, member = core.holdings, core.identity.member
     is_copy = holdings.epoch.writer_of(head.asset) != member

@@ -17,12 +17,12 @@ from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.invalidation import (
     FAILED,
     Soundness,
-    against,
     mark,
     marked_for_inputs,
     out_of_date,
     soundness,
     take_back,
+    version_findings,
 )
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossings import crossed_into, key_of, lost_origin, rows_kept_from
@@ -172,5 +172,5 @@ def _not_withdrawn(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[Ver
 
 
 def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
-    objection = against(core.holdings, version, core.clock.now())
+    objection = version_findings(core.holdings, version, core.clock.now())
     return objection is not None and FAILED in objection.codes

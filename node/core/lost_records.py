@@ -65,7 +65,7 @@ def lost_to_ask_for(core: CoalitionCore, peer: str) -> Lost | None:
     return Lost(since=since, at=regained.at, before=regained.record or None)
 
 
-def voted_on(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
+def lost_intents(core: CoalitionCore, records: Iterable[bytes]) -> tuple[bytes, ...]:
     """The intents that the store lacks, and that own votes among some records name. Rows of a report need them."""
     headers = (record.header for record in map(decode_record, records))
     votes = (header for header in headers if (header.kind, header.member) == ("vote", core.identity.member))

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.machines.records_for_ask import certificate_records, has_approval_set_aside
-from comity.attestation.machines.releasing import back_to_copy, has_results, released, words_on_waiting
+from comity.attestation.machines.releasing import back_to_copy, copy_record_id, has_results, words_on_waiting
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
-from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_dear
+from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
 from comity.node.core.challenges import challenge_for
 from comity.node.core.code_notes import offer_lacking
 from comity.node.core.core import CoalitionCore
@@ -142,7 +142,7 @@ def _vote(
 ) -> Answer | RequestWithRecords:
     ask = decode_record(request.ask)
     attached = tuple(decode_record(data) for data in request.records)
-    if not admitted and (len(attached) > AT_ONCE_MAX or are_dear(attached)):
+    if not admitted and (len(attached) > AT_ONCE_MAX or are_slow_to_admit(attached)):
         return RequestWithRecords(request.records, None)
     if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
@@ -249,7 +249,7 @@ def head_records(
         records |= {record.id: record.record for record in words_on_waiting(core.holdings, version)}
         for member in core.holdings.epoch.members:
             versions = back_to_copy(core.holdings, version, member)
-            if versions and (copy := core.holdings.get(released(core.holdings, versions[-1], member))):
+            if versions and (copy := core.holdings.get(copy_record_id(core.holdings, versions[-1], member))):
                 records |= {record.id: record.record for record in (*versions, copy)}
                 records |= {r.id: r for r in certificate_records(core.holdings, versions[-1].id)}
     return [records[i] for i in sorted(records)]

@@ -18,13 +18,13 @@ from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.writing.verified import VerifiedRecord
 
 
-def ends_of(core: CoalitionCore) -> dict[PeerName, int]:
+def ended_peers(core: CoalitionCore) -> dict[PeerName, int]:
     """The other members' nodes that are peers although their certificate has ended, each with its end."""
     ended = ended_certificates(core.holdings, core.clock.now())
     return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
 
 
-def former_of(core: CoalitionCore) -> frozenset[PeerName]:
+def former_peers(core: CoalitionCore) -> frozenset[PeerName]:
     """The nodes of organizations that have left the coalition and may not know it yet."""
     return frozenset(r.body.node for r in former_certificates(core.holdings, core.clock.now()))
 

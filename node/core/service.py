@@ -20,7 +20,7 @@ from comity.attestation.machines.records_for_ask import votes_wait_s
 from comity.gossip.transport import PeerName, RequestError, Transport
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
-from comity.node.core.lost_records import lost_since, lost_to_ask_for, note_regained, voted_on
+from comity.node.core.lost_records import lost_intents, lost_since, lost_to_ask_for, note_regained
 from comity.node.core.outgoing import (
     GovernanceChanged,
     IntentChanged,
@@ -538,7 +538,7 @@ class Service:
                 if not isinstance(answer, RecordsFrame):
                     return
                 await self._admit(name, answer.records)
-                if intents := await self.call(voted_on, self.core, answer.records):
+                if intents := await self.call(lost_intents, self.core, answer.records):
                     await self._take_from([name], encode_frame(FetchFrame(ids=intents)))
                 await self.call(note_regained, self.core, name, lost, answer.records)
             except DecodeError as exc:

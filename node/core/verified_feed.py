@@ -32,7 +32,7 @@ _SECRET: Final = b"comity verified feed v2"
 
 
 @contextmanager
-def collecting_later() -> Generator[None, None, None]:
+def gc_paused() -> Generator[None, None, None]:
     """Read many records that stay in memory. The garbage collector would go through them again and again."""
     was_enabled = gc.isenabled()
     gc.disable()

@@ -16,7 +16,7 @@ from comity.attestation.logs.origins import cosigner
 from comity.attestation.logs.witness import AddCheckpoint
 from comity.attestation.machines.nodes_in_force import certificates_in_force
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import certificates, in_force, seen
+from comity.node.core.cosigning import certificates, cosigned_notes, in_force
 from comity.node.core.own_log import SIGN_EVERY_S, Reply
 from comity.node.core.service import Service
 from comity.protocol.errors import DecodeError
@@ -68,7 +68,7 @@ class _Peer:
     async def ask(self, origin: str, request: AddCheckpoint | None, old_root: bytes) -> Reply | str:  # noqa: ARG002
         service = self.service
         frame = CosignFrame(
-            request.encoded() if request else b"", old_root, await service.call(seen, service.core)
+            request.encoded() if request else b"", old_root, await service.call(cosigned_notes, service.core)
         )
         data = await service.ask_peer(self.node, encode_frame(frame), ANSWER_S)
         return await service.call(peer_reply, service.core, self.node, data) if data is not None else SILENT

@@ -16,7 +16,7 @@ import msgspec
 
 from comity.node.coalition.proposed_rules import MadeTable
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
-from comity.node.dev.lifeline import guarded
+from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import (
     POLL_S,
     Child,
@@ -161,7 +161,7 @@ def serve(processes: DevProcesses, port: int) -> str:
     """
     folder = processes.folder
     location, log = folder.location, folder.logs / "webserver.log"
-    words = guarded(
+    words = lifeline_command(
         sys.executable, "-m", "dagster", "dev", "-f", str(location), "-h", "127.0.0.1", "-p", str(port)
     )
     # Dagster reads `.env` in its directory. That of the project may name another instance, with real runs.

@@ -42,7 +42,7 @@ FIRST_WAIT_S: Final = 30.0
 """Time for the first decision. The nodes are connected and vote by then."""
 
 
-def found(folder: DevFolder) -> CoalitionFile:
+def found_members(folder: DevFolder) -> CoalitionFile:
     """Make the homes of the three organizations, and found their coalition.
 
     Raises:

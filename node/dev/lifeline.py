@@ -25,7 +25,7 @@ END_S: Final = 10.0
 _READ_BYTES: Final = 4_096
 
 
-def guarded(*words: str) -> tuple[str, ...]:
+def lifeline_command(*words: str) -> tuple[str, ...]:
     """The command that runs a program, and ends it when the standard input is closed."""
     return (sys.executable, "-P", "-m", "comity.node.dev.lifeline", *words)
 

@@ -36,7 +36,7 @@ def suspended_until(core: CoalitionCore, credential: VerifiedRecord[Credential])
     return until if core.clock.now() < until < credential.body.not_after else 0
 
 
-def parted(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
+def read_and_write_patterns(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
     """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
     patterns = list(patterns)
     makes = [pattern for pattern in patterns if not source_of(pattern)]

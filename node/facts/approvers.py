@@ -71,7 +71,7 @@ _STATES: Final = {
 """The state of an approval, by the reason why it does not count. An approval that counts may still not be enough."""
 
 
-def held_by(core: CoalitionCore, public: str) -> Json:
+def credential_rows(core: CoalitionCore, public: str) -> Json:
     """The credentials that name a public key, this organization's first, then the newest, each with its state.
 
     Raises:
@@ -262,11 +262,18 @@ def _sentence(
 
 def approvals_of(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
-    approvals = (word for words in words_on(core, intent) for word in words if word.body.claim == "approval")
+    approvals = (
+        word
+        for words in statements_by_person(core, intent)
+        for word in words
+        if word.body.claim == "approval"
+    )
     return sorted(approvals, key=lambda r: (r.header.at, r.id), reverse=True)
 
 
-def words_on(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
+def statements_by_person(
+    core: CoalitionCore, intent: VerifiedRecord[Intent]
+) -> list[list[VerifiedRecord[Observation]]]:
     """The statements of people on an intent under their credentials: for each key and credential, the newest first.
 
     The number for each person is limited, so that nobody's statements hide another person's.

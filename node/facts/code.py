@@ -137,7 +137,7 @@ def changes_between(core: CoalitionCore, asset: str, old: bytes, new: bytes) -> 
     return changes_in(core, lists_kept(core, asset, old), lists_kept(core, asset, new))
 
 
-def changes_said(changes: CodeChanges) -> str:
+def changes_text(changes: CodeChanges) -> str:
     """Changes in words, such as `changed a.py; added b.py`."""
     paths = zip(_CHANGES, (changes["changed"], changes["added"], changes["removed"]), strict=True)
     phrases = [f"{kind} {', '.join(map(named, some))}" for kind, some in paths if some]
@@ -236,7 +236,7 @@ class Code:
             row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
             if row["state"] in ("counts", "ended") and self._fits(row, need):
                 known = filter(None, (changes_in(core, code.lists, self.lists) for code in olds))
-                return row, min(known, key=lambda changes: len(changes_said(changes)), default=None)
+                return row, min(known, key=lambda changes: len(changes_text(changes)), default=None)
         return None, None
 
     def shown(self, need: TermForm | None = None) -> AssetCode:
@@ -286,7 +286,7 @@ class Code:
             return f"this node knows no {'such ' if need and need.parameters else ''}review"
         if changes is None:
             return f"{_review_phrase(earlier)} is of other code, and this node cannot compare the files"
-        return f"since {_review_phrase(earlier)}: {changes_said(changes)}"
+        return f"since {_review_phrase(earlier)}: {changes_text(changes)}"
 
 
 def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
@@ -336,7 +336,7 @@ def review_helps(core: CoalitionCore, intent: VerifiedRecord[Intent], credential
     )
 
 
-def needs_told(
+def detailed_needs(
     core: CoalitionCore,
     intent: VerifiedRecord[Intent],
     needs: Iterable[TermForm],

@@ -16,9 +16,9 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.approvers import author_of, classes_held, why_not_counted, words_on
+from comity.node.facts.approvers import author_of, classes_held, statements_by_person, why_not_counted
 from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code import needs_told
+from comity.node.facts.code import detailed_needs
 from comity.node.facts.intent_status import is_open, partner_view
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.execution import Intent, Observation
@@ -46,7 +46,7 @@ def declined(
     """
     if not wanted or not is_open(core, intent):
         return []
-    declines = (_standing(core, words, intent) for words in words_on(core, intent))
+    declines = (_standing(core, words, intent) for words in statements_by_person(core, intent))
     rows = [_row(core, records) for records in declines if records]
     entitled = [row for row in rows if wanted & classes_held(core, row["classes"])]
     return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
@@ -100,12 +100,12 @@ def _cause(row: DeclinedApproval) -> TermForm:
     )
 
 
-def partner_told(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
+def partner_intent_view(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
     """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))
     causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
-    needs = needs_told(core, intent, (TermForm(**need) for need in known["needs"]))
+    needs = detailed_needs(core, intent, (TermForm(**need) for need in known["needs"]))
     return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
 
 

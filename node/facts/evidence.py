@@ -52,7 +52,7 @@ def sources_named(classes: Iterable[ItemClass]) -> set[bytes]:
     return {group.source for group in classes if group.source is not None}
 
 
-def is_of_another(core: CoalitionCore, tracked: TrackedIntent, context: ContextForm) -> bool:
+def has_other_evidence(core: CoalitionCore, tracked: TrackedIntent, context: ContextForm) -> bool:
     """Whether the evidence of an intent is not the software measurement of this context."""
     held = tracked.evidence()
     measured = measurement_in(core, context, sources_named(tracked.intent.body.classes))

@@ -84,15 +84,15 @@ def store_of_runs(core: CoalitionCore) -> Store:
 def held_runs(core: CoalitionCore) -> list[HeldRun]:
     """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
     heard = core.clock.now() - UNHEARD_S_MAX
-    return [held_in(row) for row in store_of_runs(core).runs() if row.updated >= heard]
+    return [decode_held_run(row) for row in store_of_runs(core).runs() if row.updated >= heard]
 
 
 def held_run(core: CoalitionCore, run: str) -> HeldRun | None:
     row = store_of_runs(core).run(run)
-    return held_in(row) if row is not None else None
+    return decode_held_run(row) if row is not None else None
 
 
-def held_in(row: RunRow) -> HeldRun:
+def decode_held_run(row: RunRow) -> HeldRun:
     try:
         return msgspec.json.decode(row.state, type=HeldRun)
     except msgspec.DecodeError as exc:

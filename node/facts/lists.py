@@ -13,7 +13,7 @@ from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import newest_heads
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.unconfirmed_restore import waiting
+from comity.node.facts.unconfirmed_restore import restore_refusal
 from comity.node.facts.versions import was_in_audit_mode
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.execution import Actuation
@@ -86,4 +86,4 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
     if old:
         names = first_of(old)
         doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since"
-        raise waiting(core, doubt, f"materialize {names} again")
+        raise restore_refusal(core, doubt, f"materialize {names} again")

@@ -8,7 +8,7 @@ from typing import Final
 from comity.attestation.judgement.adverse import OUT_OF_DATE
 from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import at_hand, standing
+from comity.node.core.heads import readable_head, standing
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.versions import certificate_problems, findings_against
 from comity.node.messages.terms import governance_form
@@ -39,7 +39,9 @@ def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """
     rows: list[PartnerAsset] = []
     for head in _partner_heads(core)[0]:
-        stands = at_hand(core, newest) if (newest := standing(core.holdings, head)) is not None else None
+        stands = (
+            readable_head(core, newest) if (newest := standing(core.holdings, head)) is not None else None
+        )
         version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
         if version is None or version.header.governance is None:
             continue

@@ -14,7 +14,7 @@ from comity.protocol.bodies.governance import Credential
 from comity.protocol.writing.verified import VerifiedRecord
 
 
-def classes_to_look(
+def viewer_classes(
     core: CoalitionCore, version: VersionRecord, credential: VerifiedRecord[Credential]
 ) -> list[str]:
     """The classes in which the holder of a credential may approve a result now. Without one, it sees no rows."""

@@ -17,11 +17,11 @@ from comity.attestation.machines.pooling import approvals_under, offer_behind
 from comity.attestation.machines.releasing import (
     COPY_DECLINED,
     ReleaseNeeds,
-    answers,
+    copy_answers,
+    copy_record_id,
     has_results,
-    lacking,
     recipients_waited_for,
-    released,
+    release_needs,
 )
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.node.core.core import CoalitionCore
@@ -118,7 +118,7 @@ def last_copied(core: CoalitionCore, version: VersionRecord, to: str) -> Version
 
 
 def is_copied(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
-    return any(released(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
+    return any(copy_record_id(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
 
 
 def why_replaced(core: CoalitionCore, version: VersionRecord, to: str) -> str:
@@ -137,7 +137,9 @@ def approvals_of(core: CoalitionCore, version: VersionRecord, to: str) -> list[V
     approvals = {
         answer.id: answer
         for member, lacks in lacking_for(core, version, to).items()
-        for answer, classes in answers(core.holdings, governance_in(core), version, member, core.clock.now())
+        for answer, classes in copy_answers(
+            core.holdings, governance_in(core), version, member, core.clock.now()
+        )
         if answer.body.claim != COPY_DECLINED and set(classes) & set(lacks.each_version)
     }
     return list(approvals.values())
@@ -170,7 +172,7 @@ def lacking_for(core: CoalitionCore, version: VersionRecord, to: str) -> dict[st
         partners = (holder for holder, _ in core.coalitions.twins(core, version))
         others = [m for peer in partners for m in peer.holdings.epoch.members if m != core.identity.member]
     return {
-        member: lacking(core.holdings, governance_in(core), version, member, core.clock.now())
+        member: release_needs(core.holdings, governance_in(core), version, member, core.clock.now())
         for member in (others if to == EVERYBODY and others else [to])
     }
 

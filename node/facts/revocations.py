@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
-from comity.attestation.machines.acknowledger import reach_of
-from comity.attestation.machines.invalidation import weighed
+from comity.attestation.machines.acknowledger import acknowledging_members
+from comity.attestation.machines.invalidation import adverse_effects
 from comity.attestation.machines.records_for_ask import chain_of
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
@@ -63,7 +63,9 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
         )
     version = next((record for record in signed if is_a(record, Actuation)), None)
     is_spoken_of = version is not None and bool(holdings.adverse_about({version.id}))
-    adverse = weighed(holdings, version, core.clock.now()) if version is not None and is_spoken_of else None
+    adverse = (
+        adverse_effects(holdings, version, core.clock.now()) if version is not None and is_spoken_of else None
+    )
     stays_valid = True
     if version is not None and adverse is not None:
         reports = holdings.get_all(adverse.ids if version.id in adverse.marked else (), Observation)
@@ -106,7 +108,7 @@ def row_of(core: CoalitionCore, record: AnyRecord) -> RevocationEntry:
 
     `acknowledged` and `missing` are members; `quorum` is how many have to acknowledge it.
     """
-    reach = reach_of(core.holdings, record.id, core.clock.now())
+    reach = acknowledging_members(core.holdings, record.id, core.clock.now())
     targets = [(subject, core.holdings.get(subject)) for subject in record.header.subject]
     # A member that never held a voucher does not acknowledge its revocation.
     ended = [is_a(held, Voucher) and held.body.not_after <= core.clock.now() for _, held in targets]

@@ -29,7 +29,7 @@ from comity.node.core.intent_state import decode_state
 from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.class_obligations import keyed_obligations
-from comity.node.facts.code import ASSETS_TOLD_MAX, needs_told
+from comity.node.facts.code import ASSETS_TOLD_MAX, detailed_needs
 from comity.node.facts.declined_approvals import declined, declined_causes
 from comity.node.facts.evidence import is_aging
 from comity.node.facts.intent_status import mode_of
@@ -90,7 +90,7 @@ def answer(
         "records_unbound": core.holdings.edition is not Edition.FIRST,
         "ways": state.ways,
         "column_copies": state.column_copies,
-        "way_reason": reason_of(state.ways),
+        "way_reason": way_sentence(state.ways),
     }
     led_to = {"refused": "refuse", "expired": "defer", "permitted": ""}
     causes = causes_shown(core, tracked.causes, led_to.get(tracked.standing, "" if restrictions else "defer"))
@@ -130,7 +130,7 @@ def answer(
     return StepAnswer(
         outcome=outcome,
         causes=causes,
-        needs=needs_told(core, tracked.intent, needs),
+        needs=detailed_needs(core, tracked.intent, needs),
         left_out=left_out,
         attest=is_aging(core, tracked),
         **common,
@@ -177,7 +177,7 @@ def _left_out(core: CoalitionCore, tracked: TrackedIntent, claims: Iterable[Clai
             causes = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
             forms = [need_form(need) for need in needs]
             if len(left) < ASSETS_TOLD_MAX:
-                forms = needs_told(core, tracked.intent, forms, asset=group.asset)
+                forms = detailed_needs(core, tracked.intent, forms, asset=group.asset)
             left.append(LeftOut(group.asset, causes, forms))
     return left
 
@@ -241,7 +241,7 @@ def claimed_outputs(
     return outputs
 
 
-def reason_of(tried: Sequence[WayTried]) -> str:
+def way_sentence(tried: Sequence[WayTried]) -> str:
     """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
     chosen = next((way for way in tried if way.chosen), None)
     if chosen is None:

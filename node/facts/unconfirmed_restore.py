@@ -20,7 +20,7 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.toml_values import date_of
 
 
-def waiting(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
+def restore_refusal(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
     backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
     message = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
@@ -49,7 +49,7 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
             raise Refused("credential_missing", text, 422, "issue a new one: comity credential issue --help")
     if (old := core.restored.waiting_link(credential)) is not None:
         doubt = f"the credential of {old.body.subject} may have been revoked or suspended since"
-        raise waiting(core, doubt, "issue the credential again")
+        raise restore_refusal(core, doubt, "issue the credential again")
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
@@ -75,4 +75,4 @@ def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[Term
     if not any(map(core.restored.waiting_link, approvers)):
         return []
     doubt = "approvals under credentials from before do not count yet"
-    return [term_of(waiting(core, doubt, "issue the approver's credential again"))]
+    return [term_of(restore_refusal(core, doubt, "issue the approver's credential again"))]

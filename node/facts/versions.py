@@ -16,7 +16,7 @@ from comity.attestation.judgement.lineage import actuation_problem
 from comity.attestation.judgement.reporting_rights import ReportingRights, may_report
 from comity.attestation.judgement.tally import permit_problem
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import weighed
+from comity.attestation.machines.invalidation import adverse_effects
 from comity.attestation.machines.stricter_policies import columns_withheld, stricter_since
 from comity.attestation.machines.voter import adverse_to
 from comity.node.client.audit_mode_file import Observed
@@ -118,7 +118,7 @@ def certificate_problems(
 
 def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> list[Finding]:
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
-    adverse = weighed(core.holdings, version, core.clock.now())
+    adverse = adverse_effects(core.holdings, version, core.clock.now())
     if adverse is None:
         raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
     findings = [finding for findings in adverse.against.values() for finding in findings]
@@ -171,7 +171,7 @@ def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[tuple[s
     return columns_withheld(holdings, governance, record), columns_replaced(holdings, governance, record)
 
 
-def said_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
+def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
     record, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
     if record is None or not columns:
@@ -210,7 +210,7 @@ def require_up_to_date(
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
     """
     heads = standing_heads(core, asset, partition, realm)
-    message = said_outdated(core, heads[0].actuation, kept) if heads else ""
+    message = outdated_message(core, heads[0].actuation, kept) if heads else ""
     if not message:
         return
     writer = core.holdings.epoch.writer_of(asset)

@@ -77,7 +77,7 @@ def _not_held(record: bytes) -> DecodeError:
     return DecodeError(f"record {record.hex()[:16]} is not held here")
 
 
-def told(cause: Cause, sentences: Mapping[str, str]) -> Json:
+def cause_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
     return {"code": cause.code, "rule": cause.rule, "message": cause_form(cause, sentences).in_words()}
 
 
@@ -111,7 +111,7 @@ def governance(
     return {
         "asset": intent.classes[index].asset,
         "outcome": str(claim.mode if claim else mode_without_claim(votes.values())),
-        "causes": [told(cause, sentences) for cause in causes_in(votes.values())],
+        "causes": [cause_json(cause, sentences) for cause in causes_in(votes.values())],
         "purpose": intent.purpose,
         "requester": intent.requester,
         "realm": records.header(decided.intent).realm,

@@ -18,7 +18,7 @@ from comity.attestation.judgement.claims import PermittedItem, permitted_items
 from comity.node.client.column_forms import SUPERSEDED
 from comity.node.client.forms import DatasetForm
 from comity.node.core.intent_state import decode_state
-from comity.node.formats.facts import URN, Json, Records, governance, told
+from comity.node.formats.facts import URN, Json, Records, cause_json, governance
 from comity.node.store.queries import Store
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
@@ -156,7 +156,7 @@ class RunEvents:
         if verdicts and all(verdict.header.outcome == "passed" for verdict in verdicts):
             # A dry run, or an agent's extract: the work was right, and left no version.
             return self._event("COMPLETE", header.at, run) | {"outputs": []}
-        why = "; ".join(told(check, self.sentences)["message"] for check in checks)
+        why = "; ".join(cause_json(check, self.sentences)["message"] for check in checks)
         return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
 
     def _event(

@@ -83,12 +83,12 @@ def has_only_unbound(home: Home, purpose: str) -> bool:
     return shared_place(home, purpose).exists() and not any(home.keys.glob(f"shared-{purpose}.*.secret"))
 
 
-def as_handed(purpose: str, key: bytes) -> bytes:
+def shared_key_file(purpose: str, key: bytes) -> bytes:
     """The file in which one owner gives a key to another."""
     return f"comity-shared-key {purpose} {key.hex()} {key_id(key).hex()}\n".encode()
 
 
-def read_handed(path: Path) -> tuple[str, bytes]:
+def read_shared_key_file(path: Path) -> tuple[str, bytes]:
     """The purpose and the key in a file of `comity key share`.
 
     Raises:

@@ -266,7 +266,7 @@ def write_observed(home: Home, observed: Observed) -> None:
     write_file(home.observed, msgspec.json.encode(observed.patterns))
 
 
-def read_noted(home: Home) -> dict[str, Any]:
+def read_governed_file(home: Home) -> dict[str, Any]:
     """The content of `governed.json`; empty if the file is missing or damaged."""
     try:
         noted = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from comity.gossip.tcp_connection import Connect, ProxyError, direct_or, tunnel
+from comity.gossip.tcp_connection import Connect, ProxyError, direct_or_proxied, tunnel
 from comity.node.home.config import Config
 from comity.node.home.tokens import read_secret
 from comity.node.host.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
@@ -40,7 +40,11 @@ def connector(home: Path, config: Config) -> Connect:
             is_own = is_loopback(host.lower()) and not is_loopback(proxy_at(config.proxy).host)
             way = trio.open_tcp_stream if is_own or is_excepted(host.lower(), port) else proxied
         else:
-            way = partial(direct_or, proxied) if _names_proxy(host.lower(), port) else trio.open_tcp_stream
+            way = (
+                partial(direct_or_proxied, proxied)
+                if _names_proxy(host.lower(), port)
+                else trio.open_tcp_stream
+            )
         return await way(host, port)
 
     return connect

@@ -50,12 +50,12 @@ def write_restores(home: Home, restores: Sequence[Restore]) -> None:
     _read.cache_clear()
 
 
-def confirming(home: Home) -> str:
+def confirm_command(home: Home) -> str:
     """The command that confirms the lists and credentials of a home, from any folder."""
     return f"comity node restore --confirm --home {word(home.path.absolute())}"
 
 
-def renewing(home: Home) -> str:
+def renew_command(home: Home) -> str:
     """The command that gives the node of a home a new key, from any folder."""
     return f"comity key renew --home {word(home.path.absolute())}"
 
@@ -63,7 +63,7 @@ def renewing(home: Home) -> str:
 def follow_restores(restored: RestoreState, home: Home) -> None:
     """Let a core follow the note. A note comes with a new key, so a node that starts without one never needs it."""
     if read_restores(home):
-        restored.read, restored.command = partial(read_restores, home), confirming(home)
+        restored.read, restored.command = partial(read_restores, home), confirm_command(home)
 
 
 def undone(home: Home, since: int = 0) -> list[str]:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client.local_node import POLL_S, answers, local_node_at
+from comity.node.client.local_node import POLL_S, is_listening, local_node_at
 from comity.node.host.process_lock import has_process, hold_process_lock
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -49,7 +49,7 @@ def _run(action: str, home: Path, say: Any) -> None:
 
         bring_into_force(node)
     while has_process(home):
-        if answers(home):
+        if is_listening(home):
             say(ready=True)
             return
         # It is ending.

@@ -20,7 +20,7 @@ from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import controls, placed_controls, write_control
 from comity.node.facts.audit_mode_records import AuditMode, audit_modes
-from comity.node.home.home import Home, read_noted
+from comity.node.home.home import Home, read_governed_file
 from comity.node.home.private_files import write_file
 from comity.node.home.restore_note import read_restores
 from comity.protocol.errors import ConfigError
@@ -51,7 +51,7 @@ class SignedAuditMode:
             return Observed()
 
 
-def why_unable(core: CoalitionCore) -> str:
+def why_cannot_sign(core: CoalitionCore) -> str:
     """Why the node cannot sign a change of control in a coalition; empty if it can."""
     if core.is_set_back:
         return f"its disk was set back, and it needs a new key from `{core.renewing}`"
@@ -73,7 +73,7 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     state = (wish, today, [(core.holdings.epoch.number, len(core.policies)) for core in cores])
     if governed is None and state == mode.followed:
         return
-    noted = read_noted(mode.home)
+    noted = read_governed_file(mode.home)
     if state != mode.followed or mode.signed != wish:
         earlier = Observed(tuple(noted.get("signed", ()))) if mode.followed is None else mode.signed
         if core.coalitions.out or not all(map(_can_state, cores)):
@@ -97,7 +97,7 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
 
 
 def _can_state(core: CoalitionCore) -> bool:
-    return bool(core.policies) and not why_unable(core)
+    return bool(core.policies) and not why_cannot_sign(core)
 
 
 def _statement(core: CoalitionCore, observed: Observed) -> AuditMode:

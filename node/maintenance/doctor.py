@@ -15,7 +15,7 @@ from typing import Final
 
 from comity.node.client.coalition_choice import HomeCoalition, label, present
 from comity.node.clock import Clock
-from comity.node.coalition.memberships import belongings, problems
+from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.home.home import Home
 from comity.node.maintenance import doctor_home, doctor_machine, doctor_node, doctor_page, doctor_workers
 from comity.node.maintenance.doctor_findings import (
@@ -42,7 +42,9 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
     out: dict[Home, tuple[str, str]] = {}
     # The checks of the files say what is wrong with them.
     with suppress(ConfigError, OSError):
-        coalitions, out = (belongings(home), problems(home)) if home.has_several else (coalitions, out)
+        coalitions, out = (
+            (home_coalitions(home), coalition_problems(home)) if home.has_several else (coalitions, out)
+        )
     if not coalitions:
         return _examine(home, clock, environment)
     listed = list(coalitions.values())

@@ -24,7 +24,7 @@ from comity.protocol.writing.envelope import SignedRecord
 CLAIM: Final = "foreign_lineage"
 
 
-def carried(hand: Hand, old: Home, organization_key: KeyName | None) -> list[SignedRecord]:
+def lineage_notes(hand: Hand, old: Home, organization_key: KeyName | None) -> list[SignedRecord]:
     """The notes about versions of this organization whose content the old coalition has, and that have none yet.
 
     Raises:

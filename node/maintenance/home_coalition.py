@@ -22,7 +22,7 @@ from comity.node.coalition.coalition_file import (
     write_coalition,
 )
 from comity.node.coalition.founding import certificate_for, epoch_of
-from comity.node.coalition.next_epoch_drafts import card_in
+from comity.node.coalition.next_epoch_drafts import card_with_new_key
 from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
 from comity.node.home.home import Home
 from comity.node.home.private_files import PUBLIC, translated, write_file
@@ -192,6 +192,6 @@ def bring_up_to_date(home: Home, learned: GovernanceRecords) -> bool:
     keep_coalition(home, newer)
     card = read_card(home.card)
     # The newest epoch may give the organization another key.
-    if (present := card_in(file, newer, card)) != card:
+    if (present := card_with_new_key(file, newer, card)) != card:
         write_card(home.card, present)
     return True

@@ -12,7 +12,7 @@ from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.covered_asset_notes import reach_of, write_note
 from comity.node.coalition.founding import completed, draft_unsigned
 from comity.node.coalition.memberships import require_new_name
-from comity.node.coalition.next_epoch_drafts import card_in
+from comity.node.coalition.next_epoch_drafts import card_with_new_key
 from comity.node.coalition.verifying import newcomers_of, require_joinable, require_successor, verified
 from comity.node.home.home import Home
 from comity.node.host.process_lock import has_process
@@ -73,7 +73,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
     is_new = hand.home not in hand.home.places()
     joined = hand.home.coalition.exists() and not _is_broken(hand.home)
     held = hand.coalition() if joined else file
-    card = card_in(held, file, before)
+    card = card_with_new_key(held, file, before)
     left = _unsigned(file, path, hand, before.member)
     if left is not None and (not file.epochs or before.member in newcomers_of(file)):
         # According to the epochs in force, this home is not a member.

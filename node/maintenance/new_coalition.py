@@ -21,7 +21,7 @@ from comity.node.home.home import Home
 from comity.node.home.keystore import Passphrase
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.maintenance.new_home import NewHome, make_home
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import Hand, now, passphrase_from
 from comity.node.signing.publications import owner_policy_record
 from comity.protocol.bodies.governance import Taxonomy
@@ -99,7 +99,7 @@ def authority(
         realms=wanted.realms,
         days=wanted.days,
     )
-    credential, _ = issued(hand, wish, organization_key=organization_key)
+    credential, _ = sign_credential(hand, wish, organization_key=organization_key)
     if not wanted.consents:
         return (credential,)
     author = hand.organization(organization_key, hand.coalition_id())

@@ -23,7 +23,7 @@ from comity.node.home.keystore import (
 )
 from comity.node.home.remembered_devices import remember
 from comity.node.home.tokens import make_tokens
-from comity.node.maintenance.own_address import published
+from comity.node.maintenance.own_address import card_addresses
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -69,7 +69,7 @@ def require_new(home: Home, wanted: NewHome) -> Config:
         listen = wanted.listen and listen_address(wanted.listen)
     except ValueError as exc:
         raise ConfigError(str(exc)) from exc
-    published(wanted.addresses)
+    card_addresses(wanted.addresses)
     return Config(
         member=wanted.member,
         node=node,
@@ -86,7 +86,7 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
         ConfigError: as `require_new`.
     """
     config, notes = require_new(home, wanted), list[str]()
-    addresses = published(wanted.addresses) if wanted.addresses else _reachable(config.listen, notes)
+    addresses = card_addresses(wanted.addresses) if wanted.addresses else _reachable(config.listen, notes)
     if addresses and is_local(config.listen):
         notes.append(
             "only this machine can reach the node. Change that with: comity node start --address HOST:PORT"

@@ -21,7 +21,7 @@ NONE: Final = "none"
 _EVERY_INTERFACE: Final = ("0.0.0.0", "::")  # noqa: S104  the operator has published an address
 
 
-def published(given: Sequence[str]) -> tuple[str, ...]:
+def card_addresses(given: Sequence[str]) -> tuple[str, ...]:
     """The addresses for the card, from the values of `--address`.
 
     Raises:
@@ -41,7 +41,7 @@ def listen_for(values: Sequence[str]) -> str:
     Raises:
         ConfigError: a value is not an address that partners can dial.
     """
-    addresses = published(values)
+    addresses = card_addresses(values)
     if any(address.split("/")[2] in _EVERY_INTERFACE for address in addresses):
         raise ConfigError("--address: partners cannot dial 0.0.0.0 or [::]. Give the name of this machine")
     if not addresses:
@@ -65,7 +65,7 @@ def set_address(home: Home, values: Sequence[str], listen: str | None) -> None:
         wanted = Config(config.member, config.node, listen_address(listen) if listen else fitting).listen
     except ValueError as exc:
         raise ConfigError(f"--listen: {exc}") from exc
-    addresses = published(values) if values else card.addresses
+    addresses = card_addresses(values) if values else card.addresses
     if (wanted, addresses) == (config.listen, card.addresses):
         return
     if not values and addresses == (config.listen,):

@@ -26,7 +26,7 @@ from comity.node.core.restored_credentials import (
 )
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import Home
-from comity.node.home.restore_note import confirming, read_restores, undone_by, write_restores
+from comity.node.home.restore_note import confirm_command, read_restores, undone_by, write_restores
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number
@@ -202,7 +202,7 @@ def _waiting_lists(
     return sorted(asset for asset, is_renewed in is_new.items() if not is_renewed)
 
 
-def revoking(home: Home, listed: ListedCredential) -> str:
+def revocation_command(home: Home, listed: ListedCredential) -> str:
     """The command that signs the lost record about a credential again, so that partners and reports have it."""
     if listed.state == "suspended":
         return f"comity agent suspend {word(listed.subject)} --home {home.word}"
@@ -218,7 +218,7 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
     if pending is None:
         yield not_tried("restore", "it needs the coalition files and the stores")
         return
-    command = confirming(home)
+    command = confirm_command(home)
     if pending.undone:
         yield warning("restore", " ".join(pending.undone), command)
     for name in map(assets_as_written, pending.lists):
@@ -237,6 +237,6 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
             text = (
                 f"this node treats {named} as {credential.state}, and the record that says so there is lost"
             )
-            yield warning("restore", text, revoking(home, credential), about=credential.subject)
+            yield warning("restore", text, revocation_command(home, credential), about=credential.subject)
     if pending == AfterRestore():
         yield ok("restore", "nothing waits because of a restore")

@@ -214,7 +214,7 @@ class IntentChanges:
         return news
 
 
-def teller_from_here(core: CoalitionCore) -> IntentChanges:
+def changes_from_now(core: CoalitionCore) -> IntentChanges:
     """Return an `IntentChanges` that begins with the present situation.
 
     A node that starts calls this before anything that waits can be decided. A later first look would find some intents
@@ -242,7 +242,7 @@ class Notifier:
         """Record the present situation, before the node does anything."""
 
         async def look() -> None:
-            self._changes = await self.service.call(teller_from_here, self.service.core)
+            self._changes = await self.service.call(changes_from_now, self.service.core)
 
         await self.service.unharmed("this node", look)
 

@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope, Send
 
 from comity.node.agents.runners import Runners
 from comity.node.api.app import application
-from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
+from comity.node.api.context import PageRole, fetch_lineage, id_of, in_turns, json_answer
 from comity.node.api.operations import Operations
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.api.socket_server import open_port, serve
@@ -32,7 +32,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
-from comity.node.facts.approvers import approvals_by, held_by
+from comity.node.facts.approvers import approvals_by, credential_rows
 from comity.node.home.oidc_client import RETURN_PATH, Provider
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.watch import Watch
@@ -300,7 +300,7 @@ def _shown(page: ShownCoalition) -> Operations:
     @router.get("/lineage")
     async def lineage(name: Name) -> Response:
         await require_here(name)
-        target = await brought(service, name)
+        target = await fetch_lineage(service, name)
         return json_answer(await service.call(ancestors, core, target))
 
     @router.get("/uses")
@@ -342,7 +342,7 @@ def _person_routes(
     async def key(key: PublicKeyText) -> Response:
         def shown() -> Any:
             return {
-                "credentials": held_by(core, key),
+                "credentials": credential_rows(core, key),
                 **approvals_by(core, key),
                 "elsewhere": page_views.credentials_elsewhere(core, key),
                 "member": core.identity.member,

@@ -188,7 +188,7 @@ def versions_left(core: CoalitionCore, question: QuestionRecord) -> list[Version
     return [answer for answer in own_versions(core, question) if is_copied(core, answer, question.member)]
 
 
-def handed_over(
+def hand_over_answer(
     core: CoalitionCore, home: Home, question: QuestionRecord, answer: VersionRecord
 ) -> AnswerFrame:
     """Clear an answer for its asker now, and record the copy. The site's memory has its figures already."""

@@ -155,7 +155,7 @@ class Site:
                 standing, is_remembered = worked, worked.state in ("ready", "left")
             if standing.made is None or not is_remembered:
                 return standing.refusal()
-            return await service.call(answers.handed_over, core, self.home, question, standing.made)
+            return await service.call(answers.hand_over_answer, core, self.home, question, standing.made)
         except Refused:
             return AnswerFrame("waits")
 

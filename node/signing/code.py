@@ -108,7 +108,7 @@ class Plan:
         return [piece for _, _, pieces in self.parts for piece in pieces]
 
 
-def forge_word(authors: Sequence[str], reviewers: Sequence[str], revision: str) -> dict[str, Parameter]:
+def forge_parameters(authors: Sequence[str], reviewers: Sequence[str], revision: str) -> dict[str, Parameter]:
     """The parameters by which CI says what its forge recorded. Names are personal data, so they are only counted.
 
     Raises:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from comity.attestation.authority.authoring import Author
-from comity.node.coalition.memberships import problems, taken_part_in
+from comity.node.coalition.memberships import coalition_problems, taken_part_in
 from comity.node.signing.hand import Hand, credential_body, now
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.errors import ConfigError
@@ -41,7 +41,7 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     kind, member = record.header.kind, record.header.member
     records: list[SignedRecord] = []
     # The command warns of a coalition that is out.
-    out = problems(hand.home)
+    out = coalition_problems(hand.home)
     for other in hands_of(hand):
         if other.coalition_id() != record.header.coalition and other.home not in out:
             revoked = revoked_by(other, member)

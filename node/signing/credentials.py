@@ -77,7 +77,7 @@ def sequence_number() -> int:
     return time.time_ns() // 1_000
 
 
-def issued(
+def sign_credential(
     hand: Hand,
     wish: CredentialOptions,
     *,
@@ -311,7 +311,7 @@ def awaited_revocation(
         time.sleep(POLL_S)
 
 
-def revoked(
+def sign_revocation(
     hand: Hand,
     named: str,
     reason: str,

@@ -101,9 +101,9 @@ class Hand:
         is_named = home is not None or HOME_VARIABLE in os.environ
         place, asks = find_home(home, os.environ), ""
         if coalition or place.has_several:
-            from comity.node.coalition.memberships import meant
+            from comity.node.coalition.memberships import chosen_coalition
 
-            place, asks = meant(place, coalition)
+            place, asks = chosen_coalition(place, coalition)
         return cls(place, passphrase_from(passphrase_file), is_named, asks)
 
     def within(self, coalition: bytes | None) -> Hand:
@@ -310,12 +310,12 @@ class Hand:
         Raises:
             NodeStartingError: it still starts after `STARTING_S` seconds.
         """
-        from comity.node.client.local_node import answers
+        from comity.node.client.local_node import is_listening
         from comity.node.client.node_errors import NodeStartingError
         from comity.node.host.process_lock import has_process
 
         end = time.monotonic() + STARTING_S
-        while has_process(self.home.path) and not answers(self.home.path):
+        while has_process(self.home.path) and not is_listening(self.home.path):
             if time.monotonic() > end:
                 raise NodeStartingError(
                     f"the node of {self.home.path} is still starting after {STARTING_S:g} s, and may lack this change",

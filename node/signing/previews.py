@@ -18,7 +18,7 @@ from comity.node.client.forms import WithdrawalForm
 from comity.node.home.devices import KeyName
 from comity.node.home.worker_tokens import list_tokens, revoke
 from comity.node.signing.counterparts import hands_of
-from comity.node.signing.credentials import revoked
+from comity.node.signing.credentials import sign_revocation
 from comity.node.signing.hand import Hand
 from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.errors import ConfigError
@@ -55,7 +55,7 @@ class PassedPreview:
     code: str
 
 
-def passed(hand: Hand, realm: str) -> PassedPreview:
+def passed_preview(hand: Hand, realm: str) -> PassedPreview:
     """The versions that the newest code of a preview has made.
 
     Raises:
@@ -135,7 +135,7 @@ class PreviewContents:
         return len(sizes), sum(sizes)
 
 
-def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
+def preview_contents(hand: Hand, realm: str, folders: Sequence[Path]) -> PreviewContents:
     """Find what there is of a preview. Nothing is changed.
 
     Args:
@@ -192,7 +192,10 @@ def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> 
         NodeError: the node does not answer.
     """
     signed = [
-        (within, revoked(within, row["credential"], "preview_ended", organization_key=organization_key))
+        (
+            within,
+            sign_revocation(within, row["credential"], "preview_ended", organization_key=organization_key),
+        )
         for within in hands_of(hand)
         for row in within.reader().credentials()
         if row["credential"] in left.credentials

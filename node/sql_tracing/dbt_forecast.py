@@ -55,7 +55,7 @@ def _quoted(name: str) -> str:
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
-def over_all_steps(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
+def transitive_sources(steps: Sequence[Mapping[str, frozenset[str]]]) -> dict[str, list[str]]:
     """By column of some queries that read each other: the columns under other names that it is made from."""
     sources: dict[str, list[str]] = {}
     for name in {name for step in steps for name in step}:

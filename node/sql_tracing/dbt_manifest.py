@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.sql_tracing.dbt_forecast import forecast, over_all_steps
+from comity.node.sql_tracing.dbt_forecast import forecast, transitive_sources
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import asset_spelled
 
@@ -184,7 +184,7 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
         forecast(node.compiled_code or node.raw_code, dialect) for node in nodes.values() if node.raw_code
     ]
     steps = [_added_by_dbt(nodes[unique_id]), *(dict(query.columns) for query in queries)]
-    return DbtColumns(classes, over_all_steps(steps), all(query.complete for query in queries))
+    return DbtColumns(classes, transitive_sources(steps), all(query.complete for query in queries))
 
 
 def _added_by_dbt(node: _Node) -> dict[str, frozenset[str]]:

@@ -9,7 +9,13 @@ from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDeta
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.agents import parted, requests_of, start_of_day, suspended_until, suspensions
+from comity.node.facts.agents import (
+    read_and_write_patterns,
+    requests_of,
+    start_of_day,
+    suspended_until,
+    suspensions,
+)
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.views import api_listings, node_state
 
@@ -27,7 +33,7 @@ def credentials(core: CoalitionCore, key: str = "") -> list[AgentCredential]:
             if key and (row["member"], row["key"]["value"]) != (coalition.identity.member, key):
                 continue
             credential, *above = chain_of(bytes.fromhex(row["credential"]), coalition.holdings)
-            reads, makes = parted(row["member"], row["assets"])
+            reads, makes = read_and_write_patterns(row["member"], row["assets"])
             shown: AgentCredential = {
                 **row,
                 "coalition": coalition.coalition.hex(),

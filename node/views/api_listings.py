@@ -143,7 +143,7 @@ def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
 
     rows = [row for row in waiting_list.everything(core) if is_wanted(row)]
     page = page_of_rows(rows, _place_of_waiting, lambda row: str(row["member"]), chosen)
-    return Listed(waiting_list.told_apart(core, page.rows[::-1]), page.next)
+    return Listed(waiting_list.with_differing_inputs(core, page.rows[::-1]), page.next)
 
 
 def _place_of_waiting(row: Any) -> tuple[int, str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.inherited_classes import EVERY, given, plain_keys, unpacked
+from comity.attestation.judgement.inherited_classes import EVERY, classes_given, plain_keys, unpacked
 from comity.node.client.audit_mode_file import EVERYTHING
 from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.problems import Refused
@@ -104,7 +104,7 @@ def _contacts_without_class(
     """The columns whose values look personal, and that neither have a class nor are called plain."""
     if not seen.contacts:
         return {}
-    decided = plain_keys(governance, asset, ("", asset)).union(*given(governance, asset).values())
+    decided = plain_keys(governance, asset, ("", asset)).union(*classes_given(governance, asset).values())
     # The state of an output lacks the declared columns that would be dropped. Those of its inputs have their names.
     for state in filter(None, (state_foreseen(core, name) for name in (asset, *seen.inputs))):
         decided.update(*unpacked(governance, state.column_classes).values())

@@ -13,7 +13,7 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.code_notes import files_in, keep_sources, lists_given, lists_kept, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in
-from comity.node.facts.code import Code, chain_now, changes_in, changes_said, reviews_lacking, statement_row
+from comity.node.facts.code import Code, chain_now, changes_in, changes_text, reviews_lacking, statement_row
 from comity.node.facts.intent_status import is_open
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Intent
@@ -120,7 +120,7 @@ def _look(
     if waiting and not same and code.intent is None:
         intent, source, _ = waiting[0]
         changes = changes_in(core, lists_kept(core, asset, source), code.lists)
-        how = f"The checkout has {changes_said(changes)}" if changes else "This node does not know its files"
+        how = f"The checkout has {changes_text(changes)}" if changes else "This node does not know its files"
         note = (
             f"the request {intent.id.hex()[:16]} waits with another code digest, {source.hex()[:16]}. {how}"
         )

@@ -9,7 +9,13 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from comity.node.coalition.connectivity import ADD_ADDRESS, MemberConnectivity, listed, meeting, with_address
+from comity.node.coalition.connectivity import (
+    ADD_ADDRESS,
+    MemberConnectivity,
+    connectivity_of,
+    listed,
+    with_address,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.protocol.bodies.governance import Address
@@ -49,7 +55,7 @@ class ConnectionView:
         self.dialable |= {m for m, dialled in direct.items() if dialled or self._own not in self.dialable}
         versions = [(member_of(node), text) for node, text in core.node_versions.items()]
         self.earlier = {m for m, _ in versions} - {m for m, text in versions if text not in WITHOUT_RELAY}
-        self._always = meeting(self._members, self.dialable, self.earlier)
+        self._always = connectivity_of(self._members, self.dialable, self.earlier)
         self._connected = {member: peer.since for member, peer in self.met.items() if peer.connected}
         self._away = self.dialable - {self._own, *self._connected}
 
@@ -60,7 +66,7 @@ class ConnectionView:
 
     def now(self) -> tuple[MemberConnectivity, list[str]]:
         """Who meets while the members that this node does not reach stay away, and the same in sentences."""
-        mesh = meeting(self._members - self._away, self.dialable, self.earlier)
+        mesh = connectivity_of(self._members - self._away, self.dialable, self.earlier)
         lines = [self._why_apart()] if self._always.apart else []
         if mesh.apart != self._always.apart:
             lines.append(f"{mesh.pairs()} without {listed(self._away)}, which this node does not reach")

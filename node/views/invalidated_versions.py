@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
-from comity.attestation.machines.invalidation import against, out_of_date, taken_back
+from comity.attestation.machines.invalidation import out_of_date, taken_back, version_findings
 from comity.node.clearance.clearing import why_not_read
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
@@ -23,7 +23,7 @@ from comity.node.facts.listing_quotas import newest_of_each
 from comity.node.messages.pooled import asking_again
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
-from comity.node.views.version_reports import said_of
+from comity.node.views.version_reports import reports_on
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Verification
 from comity.protocol.deciding.execution_modes import APART
 from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
@@ -78,7 +78,7 @@ def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
             if is_answer(own_version.body.asset):
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
-            weighed = against(core.holdings, own_version, core.clock.now())
+            weighed = version_findings(core.holdings, own_version, core.clock.now())
             if weighed is not None and (weighed.marked or OUT_OF_DATE in weighed.codes):
                 state = "barred" if OUT_OF_DATE in weighed.codes else "marked"
                 wrong[version] = WrongVersion(version, state, _is_newest(core, own_version, version))
@@ -116,7 +116,7 @@ def wrong_version(core: CoalitionCore, version: AnyRecord) -> WrongVersionDetail
         return None
     if not core.holdings.adverse_about({version.id}):
         return None
-    reports = [r for r in said_of(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"]
+    reports = [r for r in reports_on(core, version.id)["said"] if r["counts"] and r["kind"] != "actuation"]
     states = taken_back(core.holdings, version)
     failed = [row for row in reports if row["claim"] != ANCESTOR_FAILED]
     if not states and not reports:

@@ -36,7 +36,7 @@ from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.deciding.vouchers import Voucher
 from comity.protocol.errors import VerificationError
-from comity.protocol.exchange.bundle import close, dependencies
+from comity.protocol.exchange.bundle import dependencies, with_dependencies
 from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def read_ahead(core: CoalitionCore, target: bytes) -> Iterator[None]:
 
 def missing_ancestors(core: CoalitionCore, target: bytes) -> tuple[bytes, ...]:
     """The ids of records that a proof of the target needs and that are missing here."""
-    return close((target,), core.holdings.get)[1]
+    return with_dependencies((target,), core.holdings.get)[1]
 
 
 def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) -> Lineage:

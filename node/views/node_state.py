@@ -23,7 +23,7 @@ from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
 from comity.node.facts.approvers import approval_row, approvals_of, classes_held
 from comity.node.facts.causes_shown import causes_shown, with_modes
-from comity.node.facts.declined_approvals import classes_wanted, declined, partner_told
+from comity.node.facts.declined_approvals import classes_wanted, declined, partner_intent_view
 from comity.node.facts.intent_status import (
     data_classes_of,
     inputs_shown,
@@ -401,7 +401,7 @@ def _voting(core: CoalitionCore, record: VerifiedRecord[Intent]) -> tuple[KnownO
     tracked = core.requester.tracked(record.id)
     if tracked is None:
         decision = newest_decision(core, record)
-        return partner_told(core, record), (
+        return partner_intent_view(core, record), (
             {} if decision is None else {"outcome": outcome_of(decision.body, record.body)}
         )
     standing = answer(core, record.id, restrictions=True)

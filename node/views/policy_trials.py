@@ -19,7 +19,7 @@ import msgspec
 from comity.attestation.judgement.case import Case, CompiledPolicy, Fault, Governance
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.releasing import lacking, released
+from comity.attestation.machines.releasing import copy_record_id, release_needs
 from comity.attestation.machines.stricter_policies import columns_listed, columns_withheld
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.forms import TermForm
@@ -284,8 +284,8 @@ def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> Outdat
         member
         for member in governance.epoch.members
         if member != version.member
-        and released(core.holdings, version, member) is not None
-        and lacking(core.holdings, governance, version, member, core.clock.now()).withheld
+        and copy_record_id(core.holdings, version, member) is not None
+        and release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
     ]
     intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None
     if intent is None:

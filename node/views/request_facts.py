@@ -15,7 +15,7 @@ import msgspec
 
 from comity.attestation.judgement.case import Case, Governance, Judgement
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
-from comity.attestation.judgement.explain import both, supposing
+from comity.attestation.judgement.explain import merge_assumed, supposing
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.releases import releasable
@@ -158,7 +158,9 @@ def _foreseen(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]
         return ()
     judged = vote.body.judgements
     for _ in range(LIFT_SET_MAX):
-        granted = both(case.granted, supposing(need for part in judged for need in part.outcome.needs))
+        granted = merge_assumed(
+            case.granted, supposing(need for part in judged for need in part.outcome.needs)
+        )
         again = judge(replace(case, granted=granted)) if granted != case.granted else None
         if not isinstance(again, Judgement):
             break

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from comity.attestation.judgement.claims import read_version
-from comity.attestation.machines.releasing import COPY_DECLINED, answers
+from comity.attestation.machines.releasing import COPY_DECLINED, copy_answers
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copy_status import Result, results_in, results_of, why_no_look
 from comity.node.client.look_forms import ResultDetails
@@ -16,7 +16,7 @@ from comity.node.facts.approvers import author_of, credentials_for
 from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.record_lookup import target_of
-from comity.node.facts.result_viewers import classes_to_look
+from comity.node.facts.result_viewers import viewer_classes
 from comity.node.facts.results import VersionRecord
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.messages.pooled import PADDED
@@ -149,7 +149,7 @@ def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any
                     "declines": record.body.claim == COPY_DECLINED,
                     **author_of(core, record),
                 }
-                for record, classes in answers(
+                for record, classes in copy_answers(
                     core.holdings, governance, version, result.to, core.clock.now()
                 )
                 if classes
@@ -160,7 +160,7 @@ def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any
     credentials = [
         {"credential": held.id.hex(), "member": held.member, "subject": held.body.subject, "classes": classes}
         for held in (credentials_for(core, public) if public else ())
-        if (classes := classes_to_look(core, version, held))
+        if (classes := viewer_classes(core, version, held))
     ]
     record = base64.b64encode(version.record.encoded()).decode()
     return {

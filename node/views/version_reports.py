@@ -18,7 +18,7 @@ SAID_MAX: Final = 200
 """The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
 
 
-def said_of(core: CoalitionCore, target: bytes) -> VersionReports:
+def reports_on(core: CoalitionCore, target: bytes) -> VersionReports:
     """The reports for and against a version that this node holds, and whether each counts."""
     version = held_version(core, target)
     against, _ = adverse_to({version.id}, core.holdings)

@@ -15,8 +15,8 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code import ASSETS_TOLD_MAX, left_unreviewed, needs_told, review_helps
-from comity.node.facts.declined_approvals import partner_told
+from comity.node.facts.code import ASSETS_TOLD_MAX, detailed_needs, left_unreviewed, review_helps
+from comity.node.facts.declined_approvals import partner_intent_view
 from comity.node.facts.held_run_lookup import HeldRun, HeldStep, held_runs
 from comity.node.facts.intent_status import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
 from comity.node.facts.listing_quotas import fair_share
@@ -57,7 +57,7 @@ def shortened(core: CoalitionCore, summaries: list[WaitingSummary]) -> list[Wait
     """The entries of `everything` that `waiting` lists."""
     rows = sorted(summaries, key=_age, reverse=True)
     listed = fair_share(rows, lambda row: str(row["member"]), LISTED_MAX)
-    return told_apart(core, sorted(listed, key=_age))
+    return with_differing_inputs(core, sorted(listed, key=_age))
 
 
 def everything(core: CoalitionCore) -> list[WaitingSummary]:
@@ -80,7 +80,7 @@ def everything(core: CoalitionCore) -> list[WaitingSummary]:
         }
         rows.append(cast("WaitingSummary", row))
     for asked, needs in approvals_wanted(core):
-        known = partner_told(core, asked)
+        known = partner_intent_view(core, asked)
         row = {
             **intent_row(core, asked),
             "causes": known["causes"],
@@ -102,7 +102,7 @@ def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
             core.asked_of_people.forget(asked)
             continue
         row, named = deferred_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
-        needs = (term for asset, need in named for term in needs_told(core, asked, [need], asset=asset))
+        needs = (term for asset, need in named for term in detailed_needs(core, asked, [need], asset=asset))
         row["assets"] = [output for output in row["assets"] if output["asset"] in left]
         row["needs"] = [
             {**_need_row(core, need, asked), "message": f"{need.message}, then run the step again"}
@@ -165,7 +165,7 @@ def _need_row(core: CoalitionCore, need: TermForm, asked: AnyRecord) -> WaitingN
     return {**plain_term(need), "deed": higher if is_measured else deed_for(need, asked.id.hex())}
 
 
-def told_apart(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
+def with_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
     """The rows, each with the input versions that only some rows for the same partitions read."""
     reads: dict[str, frozenset[bytes]] = {}
     same: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
@@ -231,7 +231,7 @@ def approvals_wanted(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], 
             if _is_for_people(core, record, need, approved)
         ]
         if needs:
-            wanted.append((record, needs_told(core, record, map(need_form, needs))))
+            wanted.append((record, detailed_needs(core, record, map(need_form, needs))))
     return wanted
 
 

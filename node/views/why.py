@@ -35,7 +35,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.code import needs_told, statement_row
+from comity.node.facts.code import detailed_needs, statement_row
 from comity.node.facts.held_run_lookup import HeldRun, held_run, held_runs
 from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names
@@ -48,7 +48,7 @@ from comity.node.facts.record_lookup import (
 )
 from comity.node.facts.revocations import marks_of
 from comity.node.facts.step_answers import COPY, is_of_copy
-from comity.node.facts.versions import run_behind, said_outdated, verdicts_on
+from comity.node.facts.versions import outdated_message, run_behind, verdicts_on
 from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
@@ -237,7 +237,7 @@ def _marks(core: CoalitionCore, version: VerifiedRecord[Actuation] | None) -> li
         return []
     intent = core.holdings.get(version.body.intent, Intent)
     marks = marks_of(core, intent, version) if intent is not None else []
-    message, epoch = said_outdated(core, version.id), core.holdings.epoch
+    message, epoch = outdated_message(core, version.id), core.holdings.epoch
     if message:
         mark: AuthorityMark = {
             "record": epoch.id.hex(),
@@ -552,7 +552,7 @@ def _explain(
     for vote in decision["votes"] if decision is not None and subject.kind == "asset" else ():
         for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
             if group.asset == subject.name:
-                needs = needs_told(
+                needs = detailed_needs(
                     core, record, (TermForm(**need) for need in judged_class["needs"]), asset=group.asset
                 )
                 judged_class["needs"] = list(map(plain_term, needs))

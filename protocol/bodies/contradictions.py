@@ -52,15 +52,15 @@ def round_of(record: AnyRecord) -> Round | None:
             return None
 
 
-def said_once(record: AnyRecord) -> Hashable | None:
+def round_or_slot_of(record: AnyRecord) -> Hashable | None:
     """The round or slot for which the author may sign only this record; None if the record has neither."""
     return round_of(record) or slot_of(record)
 
 
 def contradict(one: AnyRecord, other: AnyRecord) -> bool:
     """Whether two verified records cannot both be honest: they differ, and are for the same round or slot."""
-    place = said_once(one)
-    return place is not None and place == said_once(other) and one.id != other.id
+    place = round_or_slot_of(one)
+    return place is not None and place == round_or_slot_of(other) and one.id != other.id
 
 
 def rule_of(record: AnyRecord) -> str:
@@ -80,7 +80,7 @@ def proof_of(one: AnyRecord, other: AnyRecord) -> Misbehaviour | None:
     return body if len(encode(body)) <= BODY_BYTES_MAX else None
 
 
-def contradicting(body: Misbehaviour) -> tuple[SignedRecord, ...]:
+def records_in_proof(body: Misbehaviour) -> tuple[SignedRecord, ...]:
     """The two records of a proof, not verified. Empty if this version does not know the proof's rule.
 
     Raises:
@@ -93,4 +93,4 @@ def contradicting(body: Misbehaviour) -> tuple[SignedRecord, ...]:
 
 def accused_by(body: Misbehaviour) -> frozenset[str]:
     """The member that a verified proof accuses. Empty if this version does not know the proof's rule."""
-    return frozenset(record.header.member for record in contradicting(body))
+    return frozenset(record.header.member for record in records_in_proof(body))

@@ -63,7 +63,7 @@ def binding_of(
     return sha256(encode(bound))
 
 
-def tpm_named(certificate: bytes, key: bytes) -> bytes:
+def tpm_digest(certificate: bytes, key: bytes) -> bytes:
     """The digest by which a challenge names an endorsement certificate and an attestation key."""
     return sha256(encode({"certificate": certificate, "domain": "comity tpm v1", "key": key}))
 

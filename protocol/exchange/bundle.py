@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import contradicting
+from comity.protocol.bodies.contradictions import records_in_proof
 from comity.protocol.bodies.execution import Ask, Intent
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.deciding.relied_records import relied_on
@@ -95,7 +95,8 @@ def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
     """The ids of the records without which this one cannot be checked, sorted.
 
     An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
-    the credentials of the intents among these records, and on lineage that it does not name. Only `close` finds both.
+    the credentials of the intents among these records, and on lineage that it does not name.
+    Only `with_dependencies` finds both.
 
     Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
     """
@@ -107,7 +108,7 @@ def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
         value: bytes | tuple[bytes, ...] | None = getattr(body, name)
         wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
     if isinstance(body, Misbehaviour):
-        authorities = (signed.header.authority for signed in contradicting(body))
+        authorities = (signed.header.authority for signed in records_in_proof(body))
         wanted.update(authority for authority in authorities if authority is not None)
     return tuple(sorted(wanted - {record.id}))
 
@@ -137,7 +138,7 @@ def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iter
                 queue.append(dependency)
 
 
-def close(
+def with_dependencies(
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""

@@ -139,7 +139,7 @@ def record_id(header_bytes: bytes) -> RecordId:
     return sha256(pre_authentication_encoding(PAYLOAD_TYPE, header_bytes))
 
 
-def seal_header(header: Header) -> bytes:
+def encode_header(header: Header) -> bytes:
     """The bytes of a header that are to be signed."""
     return encode(header)
 

@@ -34,7 +34,7 @@ from benches.coalition import names, rules
 from benches.figures import figure, lines, machine
 from comity.node.client import NodeClient, NodeError
 from comity.node.home.home import Home
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.limits import START_MARGIN_S
 from houses import draft, hand_of, join, make_member, short_folder, sign
 from ports import free_ports
@@ -121,7 +121,7 @@ class Coalition:
     def equip(self, home: Home) -> None:
         """Publish the credential under which the node requests automated work."""
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-        record, _ = issued(hand_of(home), wish)
+        record, _ = sign_credential(hand_of(home), wish)
         NodeClient.of_home(home.path, "operator").submit_record(record.encoded())
 
     def _until(self, holds: Callable[[Any], bool], home: Home, what: str) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.lifeline import guarded
+from comity.node.dev.lifeline import lifeline_command
 from demo_main.accounts import Account
 from demo_main.nodes import until
 from demo_main.processes import Supervisor
@@ -35,7 +35,9 @@ class ObjectStore:
 
     def start(self, supervisor: Supervisor, account: Account, place: Path) -> None:
         """Start the server. `make_bucket` waits until it answers."""
-        words = guarded(sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port))
+        words = lifeline_command(
+            sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)
+        )
         log = place / "object-store.log"
         supervisor.start("the object store", words, account, {"PATH": "/usr/bin:/bin"}, place, log)
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.dev.lifeline import guarded
+from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import Child
 from comity.node.launching.dagster_webserver import OrchestratorError, RunState, Webserver
 from comity.protocol.errors import ConfigError
@@ -95,7 +95,7 @@ class Orchestrator:
     def _begin(self, name: str, module: str, *words: str) -> None:
         self._running[name] = self._supervisor.start(
             f"the {name} of {self.organization.title}",
-            guarded(sys.executable, "-m", module, *words),
+            lifeline_command(sys.executable, "-m", module, *words),
             self.organization.account,
             self._env,
             self.organization.place,

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
-from comity.node.dev.lifeline import guarded
+from comity.node.dev.lifeline import lifeline_command
 from demo_main.commands import COMMAND_S, program
 from demo_main.founding import found_further
 from demo_main.nodes import MEET_S, program_environment, until
@@ -109,7 +109,7 @@ def _software_tpm(stage: Stage) -> Generator[str]:
         yield ""
         return
     folder, env = institute.place / REVIEWED, program_environment(institute)
-    command, log = guarded(swtpm, *SWTPM.split()), institute.logs / "swtpm.log"
+    command, log = lifeline_command(swtpm, *SWTPM.split()), institute.logs / "swtpm.log"
     running = stage.supervisor.start("swtpm", command, institute.account, env, folder, log)
     until((folder / "tpm").exists, MEET_S, "swtpm to listen")
     yield "tpm2:tpm"

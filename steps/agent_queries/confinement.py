@@ -55,7 +55,7 @@ _RIGHTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
 """By version of Landlock: how many rights on files it has. Later versions have 16."""
 
 
-def is_alone() -> bool:
+def has_one_thread() -> bool:
     """Whether this process has one thread. Always true outside Linux: only Landlock and seccomp need it."""
     return sys.platform != "linux" or len(list(Path("/proc/self/task").iterdir())) == 1
 
@@ -67,7 +67,7 @@ def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> li
         ConfigError: another thread runs. The walls would hold only for this thread and those that it starts.
     """
     ends = time.monotonic() + _ENDING_S
-    while not is_alone():
+    while not has_one_thread():
         if time.monotonic() > ends:
             raise ConfigError(
                 "a library has started a thread, so the sandbox cannot be confined, and runs no SQL"

@@ -40,7 +40,7 @@ from comity.steps.permits.masking import (
     has_pseudonyms,
     is_pseudonym,
     meets,
-    stays,
+    pseudonyms_stay,
     texts_in,
 )
 from comity.steps.permits.obligations import changes_in
@@ -98,7 +98,7 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
     return left
 
 
-def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> ExtractTable:
+def extract_table(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> ExtractTable:
     """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
     values = _values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in pq.read_schema(file).names))
@@ -138,7 +138,7 @@ def _with_pseudonyms(files: Iterable[str]) -> set[str]:
     return columns
 
 
-def compared(tables: Iterable[ExtractTable]) -> str:
+def check_pseudonym_keys(tables: Iterable[ExtractTable]) -> str:
     """A warning if the tables of a statement have pseudonyms of several owners' own keys; otherwise empty.
 
     Raises:
@@ -216,7 +216,7 @@ class Result:
         for change in changes_in(permitted.obligations, self.sources):
             if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
                 texts = _texts(result, change)
-                if any(map(is_pseudonym, texts)) and stays(change, values):
+                if any(map(is_pseudonym, texts)) and pseudonyms_stay(change, values):
                     texts = {text for text in texts if not is_pseudonym(text)}
                 computed.update([key_id(values.keys[str(change.amount)]).hex()] if texts else ())
                 self._require_read(change, texts, of_agents=False)

@@ -26,7 +26,7 @@ from comity.protocol.errors import ComityError
 from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
-from comity.steps.agent_queries.extract_values import ExtractTable, Result, served, still_to_meet
+from comity.steps.agent_queries.extract_values import ExtractTable, Result, extract_table, still_to_meet
 from comity.steps.agent_queries.sources import Source, WantedPartition
 from comity.steps.course.asking import listed
 from comity.steps.course.course import Course
@@ -39,7 +39,7 @@ from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq
-from comity.steps.tables.data_frames import PANDAS, in_one
+from comity.steps.tables.data_frames import PANDAS, concatenated
 from comity.steps.tables.formats import MEDIA_TYPES, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
 
@@ -100,7 +100,7 @@ def fill(
         )
         if output.permitted.obligations and len(table.partitions) > 1:
             # Groups of rows reach across partitions.
-            values = iter([joined(values)])
+            values = iter([joined_partitions(values)])
         for value in values:
             files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
             kept = permitted_part(value, output.permitted, [*table.met, *table.met_groups])
@@ -112,7 +112,7 @@ def fill(
         name = assets_as_written(table.path if table.is_own else table.asset)
         member = permitted.asset.partition("/")[0]
         step = Replaced(PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True)
-        extract.served[table.asset] = served(extract.files[table.asset], permitted, step)
+        extract.served[table.asset] = extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
         outputs[asset].discard(_measured(files), TermForm("extract_served"), passed=True)
 
@@ -150,10 +150,10 @@ def read_partition(
     raise UnreadError(assets_as_written(table.asset), detail)
 
 
-def joined(values: Iterator[object]) -> object:
+def joined_partitions(values: Iterator[object]) -> object:
     tables = [part.whole() if isinstance(part, ParquetTable) else arrow_table(part) for part in values]
     try:
-        return in_one(tables)
+        return concatenated(tables)
     except pa.ArrowException:
         raise unwritable(
             "column_not_writable", "a column has different types in different partitions"

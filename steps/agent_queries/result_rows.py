@@ -69,7 +69,7 @@ class _Table:
         return [rows[place] for place in places if place in rows]
 
 
-def looked(job: Look, settings: RunnerSettings) -> Done:
+def preview_result(job: Look, settings: RunnerSettings) -> Done:
     """Show a version whose file has the recorded digest. No error repeats a value, because errors may be logged."""
     try:
         file = file_of(settings, job, job.version)

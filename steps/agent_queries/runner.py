@@ -41,14 +41,14 @@ from comity.node.client.runner_forms import (
     ProgramEndedError,
     Run,
     RunnerSettings,
-    in_memory,
+    sealed_extracts_folder,
 )
 from comity.node.subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
 from comity.steps.agent_queries.projects import Project
-from comity.steps.agent_queries.result_rows import looked
+from comity.steps.agent_queries.result_rows import preview_result
 from comity.steps.agent_queries.sources import Source, WantedPartition, sources_at
 from comity.steps.agent_queries.table_schema import types_of
 from comity.steps.course.errors import StepError
@@ -140,14 +140,14 @@ class Runner:
     def _move_to_memory(self) -> None:
         """From the first sealed table on, extracts, results and what the sandbox spills are in memory."""
         if not self._in_memory:
-            folder = in_memory(self._folder.parent) / self._folder.name
+            folder = sealed_extracts_folder(self._folder.parent) / self._folder.name
             self.close()
             self._work_in(folder)
 
     def do(self, job: Job) -> Done:
         """Do a job. An error is an answer."""
         if isinstance(job, Look):
-            return looked(job, self._settings)
+            return preview_result(job, self._settings)
         if any(project.has_changed() for project in self._projects):
             return Done(worn=True)
         was_loaded = any(project.is_loaded for project in self._projects)
@@ -230,7 +230,7 @@ class Runner:
             # No record tells of a version that was sealed in place, by the rules of another coalition.
             self._move_to_memory()
             extract = self._extract(job)
-        warning = extract_values.compared(
+        warning = extract_values.check_pseudonym_keys(
             extract.served[asset] for asset in {asset for _, asset in job.names}
         )
         done = self._run_over(extract, job)

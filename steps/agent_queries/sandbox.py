@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import duckdb
 
-from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine, is_alone
+from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine, has_one_thread
 from comity.steps.agent_queries.sandbox_types import result_copy, selection, type_shown
 from comity.steps.agent_queries.statement import StatementError, sources, table_names
 from comity.steps.tables.duckdb_types import literal, quoted
@@ -197,7 +197,7 @@ def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
     threads = min(os.cpu_count() or 1, _THREADS_MAX)
     # Three queries can take all their time. The process ends early enough for the runner to start another one.
     cpu_s *= threads
-    if not is_alone():
+    if not has_one_thread():
         # Some releases of DuckDB open a connection with threads when they are imported.
         duckdb.default_connection().close()
     nowhere = os.open(os.devnull, os.O_WRONLY)

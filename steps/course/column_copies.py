@@ -113,7 +113,7 @@ class Comparison:
                     " reset_index(drop=True)"
                 )
                 raise unwritable("column_copied", text, column=copy.column, source=copy.source)
-        require_apart(output, copies, by_source=True)
+        require_unmixed(output, copies, by_source=True)
         for copy in (*self.copies, *copies):
             if copy.asset == output.asset:
                 self._client.warn(
@@ -252,7 +252,9 @@ def _unjudged_classes(
             yield compared
 
 
-def require_apart(output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False) -> None:
+def require_unmixed(
+    output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
+) -> None:
     """Refuse a column that mixes classed and other values, if a permit withholds or replaces the classed values.
 
     Args:
@@ -284,7 +286,7 @@ def copy_causes(copies: Iterable[ColumnCopy]) -> list[TermForm]:
     ]
 
 
-def advise(client: NodeClient, asset: str, table: Callable[[], object]) -> None:
+def report_contact_columns(client: NodeClient, asset: str, table: Callable[[], object]) -> None:
     """Tell the node which columns of an output in audit mode look personal. Nothing here stops the step."""
     with contextlib.suppress(Exception):
         from comity.steps.tables.contact_values import contact_columns

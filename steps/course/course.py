@@ -25,7 +25,7 @@ from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
-from comity.steps.course.column_copies import Comparison, require_apart
+from comity.steps.course.column_copies import Comparison, require_unmixed
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.course.reading import opened, verified
@@ -343,7 +343,7 @@ class Course:
         if copies := comparison.new_copies(output, form, describe(table)):
             self._decide_again([*comparison.copies, *copies])
             comparison.refresh(self.answer)
-        require_apart(self.permitted(asset, form.partition), comparison.copies)
+        require_unmixed(self.permitted(asset, form.partition), comparison.copies)
         return value
 
     def _decide_again(self, copies: list[ColumnCopy]) -> None:

@@ -76,7 +76,7 @@ class StagedOutput(Output):
                 return version
         from comity.steps.permits.restriction import restricted
         from comity.steps.tables.column_checks import with_empty_texts
-        from comity.steps.tables.data_frames import PANDAS, is_lazy, kind_of, marked
+        from comity.steps.tables.data_frames import PANDAS, is_lazy, kind_of, with_kind
 
         self._has_lazy_table |= is_lazy(table)
         kind = self.kind or kind_of(table)
@@ -87,7 +87,7 @@ class StagedOutput(Output):
         kept = version.restricted.table
         if is_pandas_frame and getattr(kept, "num_rows", None) == 0:
             kept = with_empty_texts(kept, version.declared.types)
-        version.prepared = self._storage.prepare(marked(kept, kind))
+        version.prepared = self._storage.prepare(with_kind(kept, kind))
         return version
 
     def _stage_next(self) -> bool:

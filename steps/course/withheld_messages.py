@@ -35,7 +35,7 @@ def _group_may_be_one_person(version: NewVersion) -> bool:
     return bool(version.measured and version.measured.index)
 
 
-def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
     """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
     undeclared, withheld = set[str](), set[str]()
     rows, subject = 0, ""

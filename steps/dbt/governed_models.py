@@ -20,7 +20,7 @@ from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.plan import BuiltModel, Plan, Results, private
+from comity.steps.dbt.plan import BuiltModel, Plan, Results, open_private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
 from comity.steps.engines.contents import EngineRows
@@ -215,7 +215,7 @@ class HeldModels:
 
     def _write(self, built: BuiltModel) -> None:
         """Append a whole line at once."""
-        with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
+        with self._lock, open(self._plan.results, "ab", buffering=0, opener=open_private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
 
 

@@ -12,7 +12,7 @@ from comity.node.client import PermittedOutput
 from comity.node.sql_tracing.sources import sql_sources
 from comity.steps.dbt.restricting import require_anew
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.lost_classes import followed, key_of, keys_in, sources_of
+from comity.steps.engines.lost_classes import key_of, keys_in, sources_of, with_followed_classes
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
@@ -31,13 +31,13 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
     require_anew(model, permitted)
     if not model.has_header:
         model.run_pre_hooks()
-        return followed(sources_of(model.engine, model.sql), permitted, model.engine, _cure)
+        return with_followed_classes(sources_of(model.engine, model.sql), permitted, model.engine, _cure)
     # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
     sources = sql_sources(model.sql, model.dialect)
     if not sources.complete:
         text = "the sources of its columns cannot be read, and may have a class. Move its sql_header into a pre_hook"
         raise unwritable("columns_undeclared", text)
-    return followed(sources, permitted, model.engine, _cure)
+    return with_followed_classes(sources, permitted, model.engine, _cure)
 
 
 def _cure(data_class: str) -> str:

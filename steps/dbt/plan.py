@@ -68,13 +68,13 @@ class BuiltModel:
     warnings: list[str] = field(default_factory=list[str])
 
 
-def private(path: str, flags: int) -> int:
+def open_private(path: str, flags: int) -> int:
     """Open a file that only its owner can read."""
     return os.open(path, flags, 0o600)
 
 
 def write_plan(path: Path, plan: Plan) -> None:
-    with open(path, "wb", opener=private) as file:
+    with open(path, "wb", opener=open_private) as file:
         file.write(msgspec.json.encode(plan))
 
 

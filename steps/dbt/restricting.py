@@ -14,12 +14,12 @@ from comity.node.client import PermittedOutput
 from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.restricting import narrowed, withheld_columns
+from comity.steps.engines.restricting import restrict_query, withheld_columns
 from comity.steps.permits.column_names import allowed_names
 from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
-    all_obliged,
     changes_values,
+    count_obligations,
     counts_persons,
     withholds,
 )
@@ -51,7 +51,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     engine = model.engine
     types = engine.columns(model.rows)
     try:
-        all_obliged(permitted.obligations)
+        count_obligations(permitted.obligations)
     except UnwritableError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from exc
     withheld = set(withheld_columns(engine, types, permitted))
@@ -88,7 +88,7 @@ def is_computed(permitted: PermittedOutput) -> bool:
 
 def _query_for_view(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
     """A permitted query that a view can keep, and the number of rows that it leaves out."""
-    part = narrowed(model.engine, model.rows, permitted, lasts=True)
+    part = restrict_query(model.engine, model.rows, permitted, lasts=True)
     if model.has_contract or model.dialect != "duckdb":
         # A contract keeps its own types. In PostgreSQL an enum is no part of a table, and takes no text.
         part = replace(part, casts={})
@@ -100,7 +100,7 @@ def _query_from_table(model: Model, permitted: PermittedOutput, shape: Collectio
     """As `_query_for_view`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
     engine, exists = model.engine, getattr(model.relation(), "type", "") == "table"
     try:
-        part = narrowed(engine, model.rows, permitted, replaces=model.name if exists else "")
+        part = restrict_query(engine, model.rows, permitted, replaces=model.name if exists else "")
         table = engine.temporary(part.select(shape))
         engine.temporaries.remove(table)
     finally:

@@ -22,8 +22,8 @@ from comity.steps.permits.obligations import changes_in, unfit
 from comity.steps.tables.formats import unwritable
 
 
-def for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
-    """The permit of a `Query`, as `followed` gives it. If it lists no columns, no copy of a replaced column passes.
+def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
+    """The permit of a `Query`, with followed classes. If it lists no columns, no copy of a replaced column passes.
 
     Raises:
         UnwritableError: a column would lose a class, or keep the real values of a replaced column.
@@ -45,7 +45,7 @@ def for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> Permitte
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])
-    permitted = followed(lineage, permitted, engine, _class_remedy)
+    permitted = with_followed_classes(lineage, permitted, engine, _class_remedy)
     names = [name for name, _ in lineage.columns]
     real = allowed_names(names, permitted, engine.folded).keys() - replaced_names(names, permitted)
     for name, sources in (column for column in lineage.columns if column[0] in real):
@@ -74,7 +74,7 @@ def sources_of(engine: Engine, sql: str) -> SqlSources:
     return sql_sources(sql, engine.parser, columns_of, list(engine.columns(f"({sql}\n)")))
 
 
-def followed(
+def with_followed_classes(
     lineage: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
 ) -> PermittedOutput:
     """A permit that also withholds the columns that turn out to be made from a withheld class.

@@ -14,7 +14,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
-from comity.steps.engines.restricting import RestrictedQuery, narrowed, taken_out
+from comity.steps.engines.restricting import RestrictedQuery, restrict_query, withheld_report
 from comity.steps.engines.statements import as_rows
 from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name, Query
@@ -73,7 +73,7 @@ def publish(
         EngineFailedError: the engine fails.
     """
     # Steps without a query need nothing that follows SQL.
-    from comity.steps.engines.lost_classes import for_query
+    from comity.steps.engines.lost_classes import permit_for_query
 
     engine, permit = target.engine, permitted or _WHOLE
     rows = as_rows(engine, query.sql)
@@ -82,15 +82,15 @@ def publish(
         engine.lock(target.name)
         name = _replaceable_table(target, permit, parts)
         with engine.shielded("the engine does not accept the query"):
-            permit = for_query(engine, rows, permit)
+            permit = permit_for_query(engine, rows, permit)
             # No row is read yet, so the engine may name a mistake in the statement.
             engine.columns(rows)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
-                empty = narrowed(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
+                empty = restrict_query(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
                 _require_fit(target, name, empty)
-            part = narrowed(engine, rows, permit, replaces=target.sql if name else "")
+            part = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
             if not engine.can_restrict and part.withheld:
                 raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
             staged = _staged(
@@ -121,7 +121,7 @@ def publish(
                 for partition, belongs in parts.items()
             }
     target.warn(*clear_statistics(target.sql, checked, permit))
-    return PublishResult(contents, taken_out(part.withheld, removed, permit))
+    return PublishResult(contents, withheld_report(part.withheld, removed, permit))
 
 
 def _replaceable_table(

@@ -31,10 +31,10 @@ from comity.steps.permits.obligations import (
     PASSES_MAX,
     CountObligation,
     RestrictedTable,
-    all_obliged,
-    endless,
+    count_obligations,
     no_numbers,
     person_columns,
+    too_many_passes,
     unfit,
 )
 from comity.steps.tables.formats import unwritable
@@ -75,7 +75,7 @@ class RestrictedQuery:
         return _select(self.engine, {name: columns[name] for name in names}, self.rows)
 
 
-def narrowed(
+def restrict_query(
     engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False, replaces: str = ""
 ) -> RestrictedQuery:
     """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
@@ -132,7 +132,7 @@ def narrowed(
 
 
 def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
-    """The columns that `narrowed` takes out. Raises: UnwritableError: none is left, or one with nested fields."""
+    """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields."""
     allowed = allowed_names(list(types), permitted, engine.folded)
     if not allowed:
         raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
@@ -148,7 +148,7 @@ def _require_real_values(
     Args:
         originals: for each obligation, the column of the rows that has the values from before it.
     """
-    from comity.steps.permits.masking import stays
+    from comity.steps.permits.masking import pseudonyms_stay
 
     def pseudonyms_in(source: str, column: str) -> str:
         text = _if_pseudonym(engine, column)
@@ -158,7 +158,7 @@ def _require_real_values(
         new = pseudonyms_in(rows, original)
         if not engine.has_rows(new):
             continue
-        if stays(change, values):
+        if pseudonyms_stay(change, values):
             continue
         stored = [name for other in originals for name in named(engine.columns(table), other.column)]
         if any(engine.has_rows(f"({new} intersect {pseudonyms_in(table, name)})") for name in stored):
@@ -177,7 +177,7 @@ def _if_pseudonym(engine: Engine, name: str) -> str:
     return f"case when length({text}) = {_PSEUDONYM_CHARS} and {engine.is_pseudonym(lower)} then {lower} end"
 
 
-def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
+def withheld_report(columns: Collection[str], rows: int, permitted: PermittedOutput) -> RestrictedTable:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
     filters = [
         (term.code, name)
@@ -186,7 +186,9 @@ def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -
         for name in columns_of(term.parameters) or [f"class {term.parameters['class']}"]
     ]
     filters += [
-        (obliged.code, name) for obliged in all_obliged(permitted.obligations) for name in obliged.grouping
+        (obliged.code, name)
+        for obliged in count_obligations(permitted.obligations)
+        for name in obliged.grouping
     ]
     codes = ", ".join(dict.fromkeys(code for code, _ in filters))
     names = ", ".join(dict.fromkeys(name for _, name in filters))
@@ -292,7 +294,7 @@ def without_small_groups(
         rows = rows if lasts else engine.temporary(f"select * from {rows} comity_rows")
         if not too_few(engine, rows, types, groups):
             return rows
-    raise endless()
+    raise too_many_passes()
 
 
 def within_obligations(

@@ -42,7 +42,7 @@ class Source:
     changed: Callable[[], str]
 
 
-def form_of(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
+def sources_form(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
     """The form with the lists of each asset. It has equal lists once."""
     form, by_content, by_id = SourcesForm(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
     for asset, lists in sources.items():
@@ -58,7 +58,7 @@ def with_sources(
     form: StepForm, code: CodeMeasurement, sources: Mapping[str, Source]
 ) -> tuple[StepForm, CodeMeasurement]:
     """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
-    listed = form_of({name: source.lists for name, source in sources.items()})
+    listed = sources_form({name: source.lists for name, source in sources.items()})
     watched = list(dict.fromkeys(source.changed for source in sources.values()))
     return replace(form, sources=listed), replace(code, sources=watched)
 

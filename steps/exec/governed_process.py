@@ -34,7 +34,7 @@ from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
-from comity.steps.course.column_copies import advise
+from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepDeferred, StepError
 from comity.steps.course.staged_output import StagedOutput
@@ -43,8 +43,8 @@ from comity.steps.evidence.measurement import measure_distributions, own_distrib
 from comity.steps.exec.child_processes import run_command
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process, unreviewable
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
-from comity.steps.exec.work_folder import laid, work_folder
-from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
+from comity.steps.exec.work_folder import prepare_file, work_folder
+from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
@@ -162,7 +162,7 @@ class _Process:
     def run(self) -> ProcessReport:
         plan = self.plan
         governed = read_governed_assets(node_place(plan.home))
-        if causes := not_ours([output.asset for output in plan.outputs.values()], governed):
+        if causes := foreign_output_causes([output.asset for output in plan.outputs.values()], governed):
             return self._report(StepAnswer(intent="", outcome="refuse", causes=causes))
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
@@ -214,7 +214,7 @@ class _Process:
 
             variables = self._copy_inputs(folder, course, report)
             places = {
-                name: laid(folder(course.has_sealed), "outputs", name, plan.path(planned.file))
+                name: prepare_file(folder(course.has_sealed), "outputs", name, plan.path(planned.file))
                 for name, planned in plan.outputs.items()
             }
             variables |= {_variable_of(name): str(place) for name, place in places.items()}
@@ -330,7 +330,7 @@ class _Process:
                 file = FormattedFile(plain, store.form)
             else:
                 raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
-            path = laid(folder(file.opened is not None), "inputs", name, store.file, file.plain)
+            path = prepare_file(folder(file.opened is not None), "inputs", name, store.file, file.plain)
             if course.has_permit and course.comparison().has_classes:
                 course.note_loaded(planned.asset, _table_in(path), name)
             variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
@@ -372,7 +372,7 @@ class _Output:
             return
         written = self.planned.written(self.place)
         if course.answer.in_audit_mode:
-            advise(course.client, self.planned.asset, lambda: self.store.described(written))
+            report_contact_columns(course.client, self.planned.asset, lambda: self.store.described(written))
         course.compare(self.planned.asset, written, self.store.described)
 
     def put_plain(self, report: MadeOutput) -> None:

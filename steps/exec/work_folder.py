@@ -31,7 +31,9 @@ _LOCK: Final = "lock"
 _READ_ONLY: Final = 0o400
 
 
-def laid(folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None = None) -> Path:
+def prepare_file(
+    folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None = None
+) -> Path:
     """Make the folder of an input or output, copy an input there, and return the file's path. Raises `FileError`."""
     path = folder / kind / name / file.name
     try:

@@ -73,7 +73,7 @@ def file_problem(
     )
 
 
-def not_ours(outputs: Iterable[str], governed: GovernedAssets | None) -> list[TermForm]:
+def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | None) -> list[TermForm]:
     """A cause for each output that belongs to another organization: only its writer makes an asset."""
     member = governed.member if governed is not None else ""
     return [

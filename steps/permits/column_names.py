@@ -24,7 +24,7 @@ from comity.protocol.deciding.value_obligations import (
     Change,
     columns_of,
 )
-from comity.steps.permits.obligations import CountObligation, all_obliged, changes_in, strictest, unfit
+from comity.steps.permits.obligations import CountObligation, changes_in, count_obligations, strictest, unfit
 from comity.steps.tables.formats import unwritable
 
 FoldName: TypeAlias = Callable[[str], str]
@@ -62,7 +62,7 @@ def groups_for(names: Sequence[str], permitted: PermittedOutput) -> list[CountOb
     An obligation is repeated for each column that matches in any letter case. A name that the table lacks stays.
     """
     obligations: list[CountObligation] = []
-    for obliged in all_obliged(permitted.obligations):
+    for obliged in count_obligations(permitted.obligations):
         spellings = [named(names, column) or [column] for column in obliged.grouping]
         persons = named(filter(None, names), obliged.distinct) or [obliged.distinct]
         for grouping in product(*spellings):

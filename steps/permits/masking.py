@@ -201,7 +201,7 @@ def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitVa
     kept = None
     if values.earlier:
         is_hashed = _are_pseudonyms(texts)
-        if pc.any(is_hashed).as_py() and stays(change, values):
+        if pc.any(is_hashed).as_py() and pseudonyms_stay(change, values):
             kept = pc.if_else(is_hashed, pa.array(texts, pa.binary()).cast(pa.string()), None)
             texts = _blanked(texts, is_hashed)
     key = values.keys.get(str(change.amount))
@@ -217,7 +217,7 @@ def _blanked(texts: Sequence[bytes | None], mask: Any) -> list[bytes | None]:
     return [None if is_masked else text for text, is_masked in zip(texts, mask.to_pylist(), strict=True)]
 
 
-def stays(change: Change, values: PermitValues) -> bool:
+def pseudonyms_stay(change: Change, values: PermitValues) -> bool:
     """Whether the existing pseudonyms of a column meet an obligation. Otherwise they are replaced like any value.
 
     They stay if the records show only the key that the obligation asks for. If the records show no pseudonyms, they

@@ -136,12 +136,12 @@ def withheld_groups(permitted: PermittedOutput) -> list[CountObligation]:
     The permit withholds that column, or replaces the persons in it.
     """
     terms = permitted.obligations if counts_persons(permitted) else ()
-    persons = person_columns(all_obliged(terms))
+    persons = person_columns(count_obligations(terms))
     replaced = {
         change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
     }
     hidden: list[CountObligation] = []
-    for obliged in all_obliged(permitted.obligations):
+    for obliged in count_obligations(permitted.obligations):
         for name in obliged.columns:
             is_withheld = not keeps(permitted, name)
             if is_withheld or (name == obliged.distinct and name.casefold() in replaced):
@@ -199,11 +199,11 @@ def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[C
 def require_known(obligations: Iterable[TermForm]) -> None:
     """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
     terms = list(obligations)
-    all_obliged(terms)
+    count_obligations(terms)
     changes_in(terms)
 
 
-def all_obliged(terms: Iterable[TermForm]) -> list[CountObligation]:
+def count_obligations(terms: Iterable[TermForm]) -> list[CountObligation]:
     """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
     return strictest(_parse_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
@@ -237,7 +237,7 @@ def _parse_obliged(term: TermForm) -> CountObligation:
     return CountObligation(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
 
 
-def endless() -> UnwritableError:
+def too_many_passes() -> UnwritableError:
     """The error for groups that still lose rows after `PASSES_MAX` passes."""
     return unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
 

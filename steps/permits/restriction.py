@@ -29,15 +29,15 @@ from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     PASSES_MAX,
     CountObligation,
-    endless,
     no_numbers,
     person_columns,
     replaces_class,
+    too_many_passes,
     withholds,
 )
 from comity.steps.permits.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
-from comity.steps.tables.batches import Batches, begun, source_of
+from comity.steps.tables.batches import Batches, first_batches, source_of
 from comity.steps.tables.duckdb_types import marks_in
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import TEXTS, decoded, without_attributes
@@ -69,7 +69,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
     source = source_of(value)
     if source is None:
         return _restricted_whole(value, permitted)
-    first, rest = begun(source.read(None))
+    first, rest = first_batches(source.read(None))
     if rest is None:
         # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
         reads_once = is_query(value) or not source.again
@@ -347,7 +347,7 @@ def _keep_large_groups(
         if int(kept.sum()) == before:
             break
     else:
-        raise endless()
+        raise too_many_passes()
     reports: list[WithheldForm] = []
     for columns, (codes, values) in groups.items():
         removed = withheld[columns]

@@ -184,7 +184,7 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
 
 
 def _log_state(site: str, answer: SiteAnswer) -> None:
-    log.info("Comity: %s", in_words(site, answer))
+    log.info("Comity: %s", site_state_text(site, answer))
 
 
 def _frame(table: Any) -> Any:
@@ -213,7 +213,7 @@ def write_proof(proof: Proof, path: Path) -> None:
         raise ConfigError(f"{path} cannot be written: {exc.strerror}") from exc
 
 
-def in_words(site: str, answer: SiteAnswer) -> str:
+def site_state_text(site: str, answer: SiteAnswer) -> str:
     return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
 
 
@@ -306,7 +306,9 @@ def _await_sites(
 
 def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> None:
     causes = [
-        TermForm("answer_missing", {"member": site, "state": answer.state}, message=in_words(site, answer))
+        TermForm(
+            "answer_missing", {"member": site, "state": answer.state}, message=site_state_text(site, answer)
+        )
         for site, answer in states.items()
         if answer.state != "answered"
     ]
@@ -418,12 +420,12 @@ def _pool_and_record(
     if request.table is None:
         return outcome
     from comity.steps.course.staged_output import StagedOutput
-    from comity.steps.course.withheld_messages import left_out
+    from comity.steps.course.withheld_messages import withheld_sentences
 
     slot, store = request.table
     output = StagedOutput(course, store, {slot: _frame(result.table)})
     with closing(output), refusing(WriteRefused, f"{slot.name} is not written", course.answer):
         versions = output.write()
-    for _, sentence in left_out(slot.name, versions):
+    for _, sentence in withheld_sentences(slot.name, versions):
         course.client.warn(sentence)
     return replace(outcome, table_version=versions[0].actuation)

@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, Figure, Group, Plan, QuestionError
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling.key_sql import described, group_of, suggestion, where_of
+from comity.steps.pooling.key_sql import group_of, key_or_measure, suggestion, where_of
 from comity.steps.pooling.sql_tokens import TOO_DEEP
 from comity.steps.pooling.sql_tree import ALL, Node, Select, read_select, require_small
 from comity.steps.tables.duckdb_types import quoted
@@ -97,7 +97,7 @@ def site_sql(plan: Plan, terms: Terms) -> str:
     items = [group.sql for group in plan.groups]
     for figure in plan.figures:
         name = quoted(figure.column)
-        edges = ", ".join(described(terms, figure.column).edges) if figure.kind == "bins" else ""
+        edges = ", ".join(key_or_measure(terms, figure.column).edges) if figure.kind == "bins" else ""
         forms = {
             "rows": "count(*)",
             "persons": persons,
@@ -251,7 +251,7 @@ class _Compiler:
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
-                is_key = described(self._terms, node.text).key
+                is_key = key_or_measure(self._terms, node.text).key
                 instead = "add it to GROUP BY" if is_key else f"write avg({node.text})"
                 raise QuestionError(f"{node.text} is neither a group nor within an aggregate: {instead}")
             case "star" | "all" | "distinct":
@@ -275,7 +275,9 @@ class _Compiler:
                     f"distinct values cannot be pooled: group by the key, or count persons with {persons}"
                 )
             case "count", (Node("column", _, name),):
-                return Statistic(function, self._place(Figure("values", described(self._terms, name).name)))
+                return Statistic(
+                    function, self._place(Figure("values", key_or_measure(self._terms, name).name))
+                )
             case "median", (Node("column", _, name),):
                 return self._quantile(name, Fraction(1, 2))
             case "quantile_cont" | "quantile_disc", (Node("column", _, name), Node("number", _, share)):
@@ -296,7 +298,7 @@ class _Compiler:
                 )
 
     def _measure(self, name: str) -> Column:
-        column = described(self._terms, name)
+        column = key_or_measure(self._terms, name)
         if not column.measure:
             raise QuestionError(f"{name} is a key, and not a measure: group by it, and write count(*)")
         return column

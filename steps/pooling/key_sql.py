@@ -51,7 +51,7 @@ def suggestion(name: str, known: Sequence[str]) -> str:
     return f"there are {', '.join(known[:_NAMED_MAX]) or 'none'}{' and more' * (len(known) > _NAMED_MAX)}"
 
 
-def described(terms: Terms, name: str) -> Column:
+def key_or_measure(terms: Terms, name: str) -> Column:
     """The key or measure with a resolved name. Raises: QuestionError: it is the person's column."""
     if column := terms.column(name):
         return column
@@ -83,7 +83,7 @@ class _Key:
     """Writes expressions over the one key that a node has."""
 
     def __init__(self, node: Node, terms: Terms, what: str, instead: str) -> None:
-        columns = [described(terms, name) for name in node.texts("column")]
+        columns = [key_or_measure(terms, name) for name in node.texts("column")]
         for column in (column for column in columns if not column.key):
             keys = suggestion("", [key.name for key in terms.columns if key.key])
             raise QuestionError(f"{column.name} is a measure, and {what} needs a key; {keys}")

@@ -44,10 +44,10 @@ from comity.protocol.pooling.merging import (
 from comity.protocol.pooling.terms import Column
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.pooling.compiler import CompiledQuestion, Statistic
-from comity.steps.pooling.key_sql import described
+from comity.steps.pooling.key_sql import key_or_measure
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
 from comity.steps.pooling.sql_tree import Node
-from comity.steps.storage.disk.file_system import take_rights
+from comity.steps.storage.disk.file_system import copy_rights
 from comity.steps.tables.duckdb_types import literal
 
 pa: Any = importlib.import_module("pyarrow")
@@ -123,7 +123,7 @@ def require_runs(compiled: CompiledQuestion) -> None:
 
 
 def _measure(compiled: CompiledQuestion, statistic: Statistic) -> Column:
-    return described(compiled.terms, compiled.plan.figures[statistic.figure].column)
+    return key_or_measure(compiled.terms, compiled.plan.figures[statistic.figure].column)
 
 
 def _value(compiled: CompiledQuestion, statistic: Statistic, cell: PooledCell) -> _Value:
@@ -276,7 +276,7 @@ def write_result(result: ResultTable, path: Path) -> None:
     draft = path.with_name(f".comity-{secrets.token_hex(8)}")
     try:
         with draft.open("xb") as file:
-            take_rights(draft, path)
+            copy_rights(draft, path)
             if path.suffix.lower() == ".csv":
                 file.write(_csv(result.table))
             else:

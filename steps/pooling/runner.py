@@ -279,7 +279,7 @@ class SiteRunner(Runner):
             source = self._read_file(data)
         else:
             with self._sources(str(Path(form.file).parent) if form.file else "") as places:
-                source = extracts.joined(
+                source = extracts.joined_partitions(
                     extracts.read_partition(extract, course, versions, partition, places)
                     for partition in versions.partitions
                 )

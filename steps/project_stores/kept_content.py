@@ -136,7 +136,7 @@ def _is_place(text: str) -> bool:
     return is_path or _URL.fullmatch(text) is not None
 
 
-def shaped(
+def with_shape(
     measurement: MeasuredVersion, value: object, restricted: RestrictedTable | None
 ) -> MeasuredVersion:
     """The content with the rows and columns of a table. The levels of a named index count as columns.

@@ -17,7 +17,7 @@ from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured
 from comity.steps.engines.port import Function
-from comity.steps.engines.restricting import narrowed, taken_out
+from comity.steps.engines.restricting import restrict_query, withheld_report
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, filtering_names
@@ -99,9 +99,9 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
     require_known(permitted.obligations)
     frame = _without_labels(frame) if withholds(permitted) else frame
     with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
-        part = narrowed(engine, rows, permitted)
+        part = restrict_query(engine, rows, permitted)
         if not permitted.obligations:
-            return PermittedFrame(frame.drop(*part.withheld), taken_out(part.withheld, 0, permitted))
+            return PermittedFrame(frame.drop(*part.withheld), withheld_report(part.withheld, 0, permitted))
         # The checkpoint has neither the withheld values nor the function with the key.
         kept = engine.checkpoint(part.select(), eager=True)
         try:
@@ -112,7 +112,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
         except BaseException:
             free(kept)
             raise
-    restricted = taken_out(part.withheld, 0 if part.before is None else part.before - count, permitted)
+    restricted = withheld_report(part.withheld, 0 if part.before is None else part.before - count, permitted)
     return PermittedFrame(kept, restricted, count, dict(zip(names, distinct, strict=True)))
 
 

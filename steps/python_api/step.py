@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
-from comity.node.client.local_node import OUTSIDE, LocalNode, answers
+from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
-from comity.steps.course.column_copies import advise
+from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
     ReadRefused,
@@ -31,10 +31,10 @@ from comity.steps.course.errors import (
     unusable,
 )
 from comity.steps.course.versions import NewVersion
-from comity.steps.course.withheld_messages import left_out
+from comity.steps.course.withheld_messages import withheld_sentences
 from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
-from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
+from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
@@ -287,7 +287,9 @@ class Step:
             place.write(self._course, place.table_of(table))
         if self._course.answer.in_audit_mode:
             store = place.store
-            advise(self._course.client, place.name, lambda: store.described(table) if store else table)
+            report_contact_columns(
+                self._course.client, place.name, lambda: store.described(table) if store else table
+            )
         self._written[id(place)] = place
 
     def _places_named(
@@ -382,7 +384,7 @@ class Step:
     def _report_version(self, asset: Asset, version: NewVersion) -> None:
         """Note a recorded version, and warn of what differs from the table that the block wrote."""
         course, kept, content = self._course, version.restricted, version.measured
-        sentences = [sentence for _, sentence in left_out(asset.name, [version])]
+        sentences = [sentence for _, sentence in withheld_sentences(asset.name, [version])]
         written = content.columns if content is not None else ()
         sentences += [
             f"the permit replaces {source} by its name, and not {column}, which is made from it."
@@ -470,7 +472,7 @@ def _permitted_course(
         text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
         log.warning(text, form.step, left_s, needs, answer.intent[: asking.INTENT_SHOWN])
 
-    if isinstance(node, LocalNode) and not answers(node.home):
+    if isinstance(node, LocalNode) and not is_listening(node.home):
         log.warning("Comity: %s", node.in_words())
     if isinstance(node, LocalNode) and (notice := node.said_of_reviews()):
         log.warning("Comity: %s", notice)
@@ -488,7 +490,7 @@ def _permitted_course(
             problem = file_problem(asset.name, asset.partition, store.file, governed, is_input=is_input)
         if problem:
             raise ConfigError(f"{asset.file} is not {asset.slot.words()}: {problem}")
-    if causes := not_ours([output.asset for output in form.outputs], governed):
+    if causes := foreign_output_causes([output.asset for output in form.outputs], governed):
         raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes)
     try:
         answer = asking.decided(client, form, wait_max_s, tell, code.root)

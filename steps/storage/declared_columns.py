@@ -46,7 +46,7 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
     Raises:
         UnwritableError: a column is of another type, a row belongs to another partition, or a subject is invalid.
     """
-    from comity.steps.tables.column_checks import outside_of, same_type, type_names
+    from comity.steps.tables.column_checks import count_outside, same_type, type_names
     from comity.steps.tables.subjects import subjects_in
 
     types = type_names(schema) if schema is not None and declared.types else {}
@@ -59,7 +59,7 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
     columns = [name for name in result.names if name in declared.belongs]
     for batch in result.parts_of(columns) if columns else ():
         for column, wanted_rows in declared.belongs.items():
-            outsides[column] += outside_of(batch, column, wanted_rows, typed=schema is not None)
+            outsides[column] += count_outside(batch, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
         if outside:
             message = f"rows of another partition, by the column {column!r}: {outside}"

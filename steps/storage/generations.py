@@ -35,7 +35,7 @@ class Generation:
 
 def generation_of(sidecar: bytes) -> Generation | None:
     """The generation that a sidecar names; None if the sidecar is invalid or cannot be read here."""
-    record = made_in(sidecar)
+    record = actuation_in(sidecar)
     if record is None:
         # An older program or somebody else wrote it. Then the order in which versions arrive has to suffice.
         return None
@@ -45,11 +45,11 @@ def generation_of(sidecar: bytes) -> Generation | None:
 
 def digest_in(sidecar: bytes) -> str | None:
     """The digest (hex) of the content that a sidecar vouches for; None if the sidecar cannot be read here."""
-    record = made_in(sidecar)
+    record = actuation_in(sidecar)
     return record[1].content.digest.hex() if record is not None else None
 
 
-def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
+def actuation_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     """The actuation in a sidecar. Nothing in it is verified."""
     # A step with a store of its project reads no sidecar, and need not load the forms of all records.
     from comity.protocol.bodies.execution import Actuation

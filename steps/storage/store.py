@@ -111,12 +111,12 @@ class Store(ABC):
 
     def prepare_ungoverned(self, value: object) -> Any:
         """A whole table in the store's own form. Raises: UnwritableError: the store cannot hold it."""
-        from comity.steps.tables.batches import returned
-        from comity.steps.tables.data_frames import kind_of, marked
+        from comity.steps.tables.batches import returned_table
+        from comity.steps.tables.data_frames import kind_of, with_kind
 
         if self.is_written(value):
             return self.in_place.adopt(value)
-        return self.in_place.prepare(marked(returned(value), kind_of(value)))
+        return self.in_place.prepare(with_kind(returned_table(value), kind_of(value)))
 
     def write_ungoverned(self, tables: Mapping[Slot, object]) -> None:
         """Put tables in place that no policy covers. They get no record."""

@@ -192,7 +192,7 @@ def table_bytes(table: Table, form: Format) -> bytes:
         plain = in_schema(table, pa.schema(bare_fields(table.schema), metadata=types))
         pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
     except ARROW_ERRORS:
-        raise not_held(table.schema, form) from None
+        raise format_error(table.schema, form) from None
     return sink.getvalue()
 
 
@@ -202,7 +202,7 @@ def in_schema(table: Table, schema: Any) -> Table:
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
-def not_held(schema: Any, form: Format) -> UnwritableError:
+def format_error(schema: Any, form: Format) -> UnwritableError:
     kinds = ", ".join(f"{field.name} {field.type}" for field in schema)
     return unwritable("column_not_writable", f"no {form} file can hold all of {kinds}")
 
@@ -252,7 +252,7 @@ class CsvSummary:
 
 
 @shows_no_value
-def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
+def csv_summary(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> CsvSummary:
     """Read the column names and the number of rows of a CSV table, and the values of some columns if they exist.
 
     Args:

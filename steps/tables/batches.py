@@ -80,7 +80,7 @@ def source_of(value: object) -> Source | None:
 
 
 @shows_no_value
-def following(batches: Iterator[Any]) -> Any:
+def next_batch(batches: Iterator[Any]) -> Any:
     """The next batch, or None. No error shows a value."""
     return next(batches, None)
 
@@ -88,7 +88,7 @@ def following(batches: Iterator[Any]) -> Any:
 def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> Source:
     def shown(names: Sequence[str] | None) -> Iterator[Table]:
         tables = read(value, names)
-        while (table := following(tables)) is not None:
+        while (table := next_batch(tables)) is not None:
             yield table
 
     return Source(shown)
@@ -130,7 +130,7 @@ def _of_table(table: Table, names: Sequence[str] | None) -> Iterator[Table]:
         yield table.slice(start, BATCH_ROWS)
 
 
-def begun(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
+def first_batches(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
     """The first batches of a table, until they are large, and the other batches. A small table has None for these."""
     first: list[Table] = []
     size = 0
@@ -158,12 +158,12 @@ def whole(table: Table | Batches) -> Table:
     )
 
 
-def returned(value: object) -> Table | Batches:
+def returned_table(value: object) -> Table | Batches:
     """The table that a step returned, in batches if it is large. Raises as `arrow_table`."""
     source = source_of(value)
     if source is None:
         return arrow_table(value)
-    first, rest = begun(source.read(None))
+    first, rest = first_batches(source.read(None))
     if rest is None:
         return pa.concat_tables(first) if first else arrow_table(value)
     return Batches(first[0].schema, chain(first, rest))
@@ -194,7 +194,7 @@ def groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[T
     """
     group: list[Table] = []
     rows = size = 0
-    for step in steps(tables):
+    for step in even_batches(tables):
         group.append(step)
         rows += step.num_rows
         size += bytes_of(step)
@@ -205,7 +205,7 @@ def groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[T
         yield pa.concat_tables(group)
 
 
-def steps(tables: Iterable[Table]) -> Iterator[Table]:
+def even_batches(tables: Iterable[Table]) -> Iterator[Table]:
     """The rows of a table, `STEP_ROWS` at a time."""
     left: list[Table] = []
     rows = 0

@@ -107,7 +107,7 @@ def _plain(kind: Any) -> Any:
 
 
 @shows_no_value
-def outside_of(table: Table, column: str, wanted: str | Window, *, typed: bool = True) -> int:
+def count_outside(table: Table, column: str, wanted: str | Window, *, typed: bool = True) -> int:
     """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
 
     A missing value counts as outside. Times without a zone count as local times in the window's zone. If an hour comes

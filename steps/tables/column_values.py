@@ -15,7 +15,7 @@ from uuid import UUID
 import numpy as np
 
 from comity.steps.tables.arrow import is_query, is_reader, pa, pc, pd, shows_no_value, without_views
-from comity.steps.tables.batches import begun, source_of
+from comity.steps.tables.batches import first_batches, source_of
 from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
@@ -116,7 +116,7 @@ def read_twice(value: Any) -> tuple[object, object]:
         table = value.read_all()
         return table, table.to_reader()
     if is_relation(value):
-        first, rest = begun(_batches(value))
+        first, rest = first_batches(_batches(value))
         if rest is None and first:
             table = pa.concat_tables(first)
             return table, in_kind(table, RELATION) if _is_used_up(value) else value

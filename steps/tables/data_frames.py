@@ -54,7 +54,7 @@ def kind_of(value: object) -> str:
     return kind if kind in (ARROW, POLARS, POLARS_QUERY) else PANDAS
 
 
-def marked(table: T, kind: str) -> T:
+def with_kind(table: T, kind: str) -> T:
     """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
     untyped: Any = table
     metadata = {key: value for key, value in schema_metadata(untyped.schema).items() if key != KIND}
@@ -136,7 +136,7 @@ def in_kind(table: object, kind: str) -> object:
         return table if isinstance(table, pd.DataFrame) else pandas_frame(table)
     if isinstance(table, pd.DataFrame):
         table = pa.Table.from_pandas(table, preserve_index=False)
-    table = marked(table, PANDAS)
+    table = with_kind(table, PANDAS)
     if kind in (ARROW, READER):
         whole: Any = table
         return whole if kind == ARROW else whole.to_reader()
@@ -153,7 +153,7 @@ def kept_in_memory(value: T) -> T:
     return value
 
 
-def in_one(tables: Sequence[Table]) -> Table:
+def concatenated(tables: Sequence[Table]) -> Table:
     """Several partitions as one table. A text column without rows may stand for any type, so it decides on none.
 
     Raises:
@@ -189,7 +189,7 @@ def _joined(tables: Sequence[Table]) -> Table:
     if not tables:
         return pa.table({})
     try:
-        joined = in_one(tables).combine_chunks()
+        joined = concatenated(tables).combine_chunks()
         for table in filter(len, tables):
             for field in table.schema:
                 _require_kept(table.column(field.name), joined.schema.field(field.name).type)

@@ -20,7 +20,7 @@ from typing import Any, Final, Self
 
 from comity.protocol.writing.encoding import pack
 from comity.steps.tables.arrow import Table, pa, shows_no_value
-from comity.steps.tables.batches import steps
+from comity.steps.tables.batches import even_batches
 from comity.steps.tables.formats import unwritable
 
 # numpy has no types for what is done here: bytes of arrays are looked at as they lie in memory.
@@ -239,7 +239,7 @@ class LargeDigest:
 
     def through(self, tables: Iterable[Table]) -> Iterator[Table]:
         """The rows in groups, in the types that the form has. Raises as `plain_table`."""
-        for group in steps(tables):
+        for group in even_batches(tables):
             plain = plain_table(group)
             self.rows += plain.num_rows
             # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.

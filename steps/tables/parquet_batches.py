@@ -19,14 +19,14 @@ from comity.steps.tables.arrow import (
     ROW_GROUP_ROWS,
     Table,
     bare_fields,
+    format_error,
     in_schema,
-    not_held,
     pa,
     parsing,
     pq,
     shows_no_value,
 )
-from comity.steps.tables.batches import BATCH_ROWS, Batches, following, groups
+from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, next_batch
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
 
@@ -53,7 +53,7 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
             for group in chain([first], parts):
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
-        raise not_held(table.schema, "parquet") from None
+        raise format_error(table.schema, "parquet") from None
 
 
 def write_copy(table: Batches, file: BinaryIO) -> None:
@@ -103,7 +103,7 @@ class ParquetTable:
             UnwritableError: the file is no Parquet table, or was changed.
         """
         batches = self._parquet().iter_batches(batch_size=BATCH_ROWS, columns=self.chosen)
-        while (batch := following(batches)) is not None:
+        while (batch := next_batch(batches)) is not None:
             yield self._ordered(pa.Table.from_batches([batch]))
 
     @shows_no_value

@@ -23,7 +23,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 from comity.dagster_bridge.projects.tables import tables_of
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
 from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
-from comity.node.dev.lifeline import guarded
+from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import end_processes, start_process
 from comity.node.launching.dagster_webserver import Launch
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
@@ -337,7 +337,7 @@ def test_a_colleague_types_only_dagster_dev(
     with Path("shop/definitions.py").open("a") as file:
         file.write("\nfrom comity.dagster_bridge import govern\n\ndefs = govern(defs)\n")
     (port,) = free_ports(1)
-    words = guarded(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
+    words = lifeline_command(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
     child = start_process("dagster dev", words, project / "daemon.log", os.environ)
     try:
         dagster = Service(project, Path(), port, 0, {"daemon": child.process})

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.dev.lifeline import END_S, guarded, signal_group
+from comity.node.dev.lifeline import END_S, lifeline_command, signal_group
 from comity.node.dev.processes import Child, ProcessEndedError
 from demo_main.accounts import Account, choose_accounts, may_read
 from demo_main.processes import DemoError, Supervisor
@@ -75,7 +75,7 @@ def test_a_killed_one_takes_its_family_along(supervisor: Supervisor, tmp_path: P
 @pytest.mark.slow
 @LINUX_ONLY
 def test_processes_end_with_a_demo_that_is_killed(tmp_path: Path) -> None:
-    words = guarded("/bin/sh", "-c", "echo $$; exec sleep 600")
+    words = lifeline_command("/bin/sh", "-c", "echo $$; exec sleep 600")
     program = f"""
 import pathlib, sys
 from demo_main.accounts import Account

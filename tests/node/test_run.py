@@ -402,7 +402,7 @@ async def test_a_node_goes_on_where_it_was(place: Path) -> None:
 
 async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
     from comity.node.client.forms import OutputForm, StepForm
-    from comity.node.signing.credentials import CredentialOptions, issued
+    from comity.node.signing.credentials import CredentialOptions, sign_credential
     from comity.protocol.writing.identifiers import sha256
     from houses import hand_of
 
@@ -410,7 +410,7 @@ async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
     north = houses[NORTH]
     for house in houses.values():
         await house.meets(4)
-    record, _ = issued(
+    record, _ = sign_credential(
         hand_of(homes[NORTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
     )
     await north.ask(lambda client: client.submit_record(record.encoded()), "operator")

@@ -10,7 +10,13 @@ from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.deciding.state import AnyRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.bundle import Bundle, close, decode_bundle, dependencies, governing_bodies
+from comity.protocol.exchange.bundle import (
+    Bundle,
+    decode_bundle,
+    dependencies,
+    governing_bodies,
+    with_dependencies,
+)
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import decode_value, encode
@@ -124,7 +130,7 @@ def test_what_a_record_depends_on(kind: str) -> None:
 
 def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
     held = verified()
-    found, missing = close([RECORDS["actuation"].id], held.get)
+    found, missing = with_dependencies([RECORDS["actuation"].id], held.get)
     reached = {record.header.kind for record in found.values()}
     assert reached == {
         *("actuation", "start", "permit", "intent", "ask", "vote", "attestation"),
@@ -137,8 +143,8 @@ def test_a_closure_holds_everything_or_names_what_is_missing() -> None:
 
 
 def test_nothing_is_reached_without_a_target() -> None:
-    assert close([], verified().get) == ({}, ())
-    assert close([digest("x")], verified().get) == ({}, (digest("x"),))
+    assert with_dependencies([], verified().get) == ({}, ())
+    assert with_dependencies([digest("x")], verified().get) == ({}, (digest("x"),))
 
 
 def test_the_bodies_that_govern_are_those_of_the_epochs_in_use() -> None:

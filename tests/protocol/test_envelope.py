@@ -20,9 +20,9 @@ from comity.protocol.writing.envelope import (
     assemble,
     body_reference,
     decode_record,
+    encode_header,
     pre_authentication_encoding,
     record_id,
-    seal_header,
 )
 from comity.protocol.writing.kinds import KINDS
 from reference_encoding import reference_encode
@@ -91,7 +91,7 @@ def test_the_size_counts_too() -> None:
     header = NODE.header("vote", body)
     header = msgspec.structs.replace(header, body=msgspec.structs.replace(header.body, size=2))
     with pytest.raises(DecodeError, match="commits to"):
-        assemble(seal_header(header), body, SOME)
+        assemble(encode_header(header), body, SOME)
 
 
 @pytest.mark.mostly_slow(8)
@@ -116,7 +116,7 @@ def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
     vote = RECORDS["vote"]
     assert vote.body_bytes is not None
     header = msgspec.structs.replace(vote.header, body=body_reference(vote.body_bytes, "sealed"))
-    sealed = assemble(seal_header(header), vote.body_bytes, vote.signatures)
+    sealed = assemble(encode_header(header), vote.body_bytes, vote.signatures)
     with pytest.raises(DecodeError, match="sealed"):
         decode_body(sealed)
 
@@ -124,15 +124,15 @@ def test_a_sealed_body_is_not_read_as_a_clear_one() -> None:
 def test_a_body_of_another_form_is_rejected() -> None:
     body = RECORDS["ask"].body_bytes or b""
     with pytest.raises(DecodeError, match="not a Vote"):
-        decode_body(assemble(seal_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble(encode_header(NODE.header("vote", body)), body, SOME))
 
 
 def test_a_vote_has_its_own_smaller_bound() -> None:
     body = b"\x00" * (VOTE_BYTES_MAX + 1)
     with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes where at most {VOTE_BYTES_MAX}"):
-        decode_body(assemble(seal_header(NODE.header("vote", body)), body, SOME))
+        decode_body(assemble(encode_header(NODE.header("vote", body)), body, SOME))
     with pytest.raises(DecodeError, match="malformed"):
-        decode_body(assemble(seal_header(NODE.header("permit", body)), body, SOME))
+        decode_body(assemble(encode_header(NODE.header("permit", body)), body, SOME))
 
 
 # Signatures
@@ -205,7 +205,7 @@ def test_another_payload_type_is_another_format() -> None:
 
 
 def assembled(kind: str, **changes: Any) -> SignedRecord:
-    return assemble(seal_header(NODE.header(kind, b"\x80", **changes)), b"\x80", SOME)
+    return assemble(encode_header(NODE.header(kind, b"\x80", **changes)), b"\x80", SOME)
 
 
 def test_only_a_genesis_names_no_coalition() -> None:
@@ -254,24 +254,24 @@ def test_an_unknown_kind_is_rejected() -> None:
 
 
 def test_a_critical_field_of_the_header_that_is_not_known_rejects_the_record() -> None:
-    plain: Any = decode_value(seal_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     assert assemble(reference_encode({**plain, "later": 1}), b"\x80", SOME).header.kind == "vote"
     with pytest.raises(DecodeError, match="critical"):
         assemble(reference_encode({**plain, "later": 1, "critical": ["later"]}), b"\x80", SOME)
 
 
 def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
-    plain: Any = decode_value(seal_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    plain: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     header = reference_encode({**plain, "later": [1, {"a": b"b"}]})
     record = assemble(header, b"\x80", SOME)
     assert decode_record(record.encoded()).header_bytes == header
-    assert record.id != assemble(seal_header(record.header), b"\x80", SOME).id
+    assert record.id != assemble(encode_header(record.header), b"\x80", SOME).id
 
 
 def test_header_and_body_are_bounded() -> None:
     with pytest.raises(DecodeError, match=f"at most {HEADER_BYTES_MAX}"):
         assemble(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
-    header: Any = decode_value(seal_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     header["body"] = {**header["body"], "size": BODY_BYTES_MAX + 1}
     with pytest.raises(DecodeError, match="not a Header"):
         assemble(reference_encode(header), b"\x80", SOME)
@@ -293,7 +293,7 @@ def test_header_and_body_are_bounded() -> None:
     ],
 )
 def test_a_header_field_outside_of_its_type_is_rejected(field: str, value: Any) -> None:
-    header: Any = decode_value(seal_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
+    header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     with pytest.raises(DecodeError, match="not a Header"):
         assemble(reference_encode({**header, field: value}), b"\x80", SOME)
 

@@ -24,7 +24,7 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.limits import BODY_BYTES_MAX, BUNDLE_BYTES_MAX, FRAME_BYTES_MAX, RECORD_BYTES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import decode_value, encode
-from comity.protocol.writing.envelope import Signature, assemble, decode_record, seal_header
+from comity.protocol.writing.envelope import Signature, assemble, decode_record, encode_header
 from comity.protocol.writing.identifiers import sha256
 from specimens import NORTH, Pen, digest, specimens
 from strategies import values
@@ -210,7 +210,7 @@ def test_a_body_of_which_one_part_is_anything(kind: str, data: st.DataObject) ->
         original.header,
         body=msgspec.structs.replace(original.header.body, digest=sha256(body), size=len(body)),
     )
-    record = assemble(seal_header(header), body, original.signatures)
+    record = assemble(encode_header(header), body, original.signatures)
     try:
         form = decode_body(record)
     except DecodeError:
@@ -297,7 +297,7 @@ def test_a_body_of_many_strange_fields_is_read_soon() -> None:
         }
     )
     record = assemble(
-        seal_header(Pen(NORTH, NORTH, None, digest("c")).header("erased", body)),
+        encode_header(Pen(NORTH, NORTH, None, digest("c")).header("erased", body)),
         body,
         (Signature(b"k" * 32, "ed25519", b"s"),),
     )

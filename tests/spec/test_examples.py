@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.authority.epochs import faults_tolerated, found, quorum_of
+from comity.attestation.authority.epochs import faults_tolerated, quorum_of, verify_genesis
 from comity.attestation.bundles.offline import case_of, read_unpinned
 from comity.attestation.judgement.judge import judge
 from comity.attestation.logs.notes import COSIGNS, SIGNS, Verifier, cosign
@@ -209,7 +209,7 @@ def test_the_example_of_an_epoch_is_the_golden_one() -> None:
     for member in body["members"]:
         assert len(member.pop("keys")) == 1
     assert differs(example, body) is None
-    state = found(record)
+    state = verify_genesis(record)
     n = len(state.members)
     assert (n, state.quorum, faults_tolerated(n), quorum_of(n)) == (2, 2, 0, 2)
     assert len(record.signatures) == n

@@ -17,7 +17,7 @@ from comity.protocol.limits import (
 )
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import decode_value, encode, pack
-from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, seal_header
+from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, encode_header
 from specimens import key, specimens
 
 BOUNDS = {
@@ -37,7 +37,7 @@ def of_size(kind: str, size: int) -> SignedRecord:
     data = pack({**body, "zzz": bytes(room)}) if room > 65_535 else pack({**body, "zzz": bytes(room + 2)})
     assert len(data) == size
     header = msgspec.structs.replace(record.header, body=body_reference(data))
-    header_bytes = seal_header(header)
+    header_bytes = encode_header(header)
     return assemble(header_bytes, data, (sign_header(header_bytes, key(record.header.member)),))
 
 

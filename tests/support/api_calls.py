@@ -19,7 +19,7 @@ from comity.node.client import (
     VerificationForm,
 )
 from comity.node.home.keystore import create_key
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
@@ -43,7 +43,7 @@ async def solo(place: Path, **options: Any) -> AsyncGenerator[RunningHouse]:
 async def equip(house: RunningHouse, **changes: Any) -> SignedRecord:
     """Publish a credential that the node's own key holds."""
     wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-    record, _ = issued(hand_of(house.home), dataclasses.replace(wish, **changes))
+    record, _ = sign_credential(hand_of(house.home), dataclasses.replace(wish, **changes))
     await submit_record(house, record)
     return record
 
@@ -55,7 +55,7 @@ async def approver(house: RunningHouse, key: Path, *classes: str) -> str:
     wish = CredentialOptions(
         f"person/{key.stem}", "person", classes, public, actions=("approve",), assets=("**",)
     )
-    record, _ = issued(hand_of(house.home), wish)
+    record, _ = sign_credential(hand_of(house.home), wish)
     await submit_record(house, record)
     return record.id.hex()
 

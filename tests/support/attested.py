@@ -15,7 +15,7 @@ from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
 from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import Quoted, binding_of, output_statement, tpm_named
+from comity.protocol.deciding.evidence import Quoted, binding_of, output_statement, tpm_digest
 from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
@@ -40,7 +40,7 @@ def challenges(
     world: World, members: Iterable[str], at: int = START, tpm: MadeTpm | None = None
 ) -> list[SignedRecord]:
     """Challenges of members. The secret of one for a TPM is the digest of the member's name."""
-    named = tpm_named(*tpm.identity()) if tpm is not None else None
+    named = tpm_digest(*tpm.identity()) if tpm is not None else None
     return [
         world[name].node.write("challenge", Challenge(NO_SALT, sha256(sha256(name.encode())), named), at)
         for name in members

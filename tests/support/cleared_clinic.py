@@ -19,7 +19,7 @@ from agents import Holder, serving
 from alliances import agree, recognising
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.machines.releasing import version_decline
-from comity.attestation.machines.voucher_signing import stated
+from comity.attestation.machines.voucher_signing import vouched_state
 from comity.node.api import key_routes
 from comity.node.clearance.request import permits_of
 from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm
@@ -280,7 +280,7 @@ class ClearedClinic:
     def _crossing(self, core):
         (head,) = core.store.heads(f"{NORTH}/regional", "", coalition=core.coalition)
         made = core.holdings.get(head.actuation)
-        state = stated(core.holdings, core.holdings.governance(), Input(made, made.header.governance))
+        state = vouched_state(core.holdings, core.holdings.governance(), Input(made, made.header.governance))
         return ToVouch((made.id,), state, f"{SOUTH}/above", "study")
 
     # The uses. Each says whether the other side has received something.

@@ -16,7 +16,7 @@ from browser import Screen
 from comity.node.client import ContextForm, StepAnswer, StepForm
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
@@ -115,7 +115,7 @@ async def issue(house: RunningHouse, place: Path, public: dict[str, str], **chan
         ),
         **changes,
     )
-    record, _ = issued(hand_of(house.home), wish)
+    record, _ = sign_credential(hand_of(house.home), wish)
     await submit_record(house, record)
     return record
 

@@ -10,7 +10,7 @@ from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.carrying import Carrier, PendingVoucher
 from comity.attestation.machines.records_for_ask import certificate_records
-from comity.attestation.machines.voucher_signing import decline_of, stated, word_on
+from comity.attestation.machines.voucher_signing import decline_of, vouched_state, word_on
 from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
 from comity.protocol.bodies.governance import AssetRule, Recognition
 from comity.protocol.deciding.editions import Edition
@@ -78,7 +78,7 @@ class Border:
         for version in versions:
             holdings.admit(certificate_records(self.lower[version.header.member].holdings, version.id))
         made = holdings.get(versions[0].id, Actuation)
-        state = stated(holdings, holdings.governance(), Input(made, made.header.governance))
+        state = vouched_state(holdings, holdings.governance(), Input(made, made.header.governance))
         ids, lower = tuple(sorted(each.id for each in versions)), self.lower.genesis.id
         here = translated(state, above.governance().recognitions(START)[lower], above.epoch.members)
         crossing = Crossing(origin_of(self.upper.genesis.id, ids), here, vouched=Vouched(lower, state))

@@ -9,7 +9,7 @@ import msgspec
 from comity.protocol.exchange.sidecar import Sidecar
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import assemble, body_reference, seal_header
+from comity.protocol.writing.envelope import assemble, body_reference, encode_header
 from comity.protocol.writing.identifiers import sha256
 from specimens import digest, specimens
 
@@ -30,5 +30,5 @@ def sidecar(generation: int, content: bytes | None = None, *, coalition: str = "
     header = msgspec.structs.replace(made.header, body=body_reference(body_bytes))
     if coalition:
         header = msgspec.structs.replace(header, coalition=digest(coalition))
-    record = assemble(seal_header(header), body_bytes, made.signatures)
+    record = assemble(encode_header(header), body_bytes, made.signatures)
     return encode(Sidecar(actuation=record.id, records=(specimens()["permit"].encoded(), record.encoded())))

@@ -8,7 +8,7 @@ from comity.node.client.forms import TermForm, VerificationForm
 from comity.node.core.heads import standing_heads
 from comity.node.intents.work import verifications
 from comity.node.views import lineage as ancestry
-from comity.node.views.version_reports import said_of
+from comity.node.views.version_reports import reports_on
 from nodes import RunningNode
 from versions_made import make
 from world import INSTITUTE, NORTH, SOUTH, World
@@ -25,7 +25,7 @@ def head(node: RunningNode, asset: str) -> bytes | None:
 
 
 def state(node: RunningNode, version: bytes) -> Any:
-    return said_of(node.core, version)["state"]
+    return reports_on(node.core, version)["state"]
 
 
 def marks(node: RunningNode, version: bytes) -> list[Any]:

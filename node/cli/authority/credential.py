@@ -160,7 +160,7 @@ def issue(
     time. The credential is published through the local node, or written to a file with --out. A class, purpose or
     asset that nobody has published has no effect, and you are warned.
     """
-    from comity.node.signing.credentials import CredentialOptions, issued, wider_than_before
+    from comity.node.signing.credentials import CredentialOptions, sign_credential, wider_than_before
 
     hand = at.hand().holding(under or previous)
     options = CredentialOptions(
@@ -180,7 +180,7 @@ def issue(
         requests_max=requests_per_day,
         rows_max=rows_per_answer,
     )
-    record, body = issued(hand, options, under=under, key=key, organization_key=at.organization_key)
+    record, body = sign_credential(hand, options, under=under, key=key, organization_key=at.organization_key)
     warnings = credential_warnings(hand, body, named=bool(asset or read))
     warnings += wider_than_before(hand, previous, body)
     warn(warnings, strict=strict)
@@ -300,11 +300,13 @@ def revoke(
 
     The same holder and key lose their credentials in the node's other coalitions, too, unless you give --coalition.
     """
-    from comity.node.signing.credentials import awaited_revocation, revoked, standing_before
+    from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
 
     hand = at.hand().holding(credential)
     before = standing_before(hand, credential)
-    record = revoked(hand, credential, reason, under=under, key=key, organization_key=at.organization_key)
+    record = sign_revocation(
+        hand, credential, reason, under=under, key=key, organization_key=at.organization_key
+    )
     elsewhere, signed = _counterparts(hand, credential, reason, at, signs=not (out or key or at.coalition))
     done = hand.deliver(record, out, publish=out is None)
     for revocation in signed:

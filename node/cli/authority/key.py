@@ -211,7 +211,7 @@ def _time_of_theft(since: str) -> int:
 
 def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
     from comity.node.home.home import ORGANIZATION_KEY
-    from comity.node.home.restore_note import confirming, read_restores, undone_by
+    from comity.node.home.restore_note import confirm_command, read_restores, undone_by
     from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
 
     hand = at.hand()
@@ -238,7 +238,7 @@ def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Se
             out.print(
                 "Lists, and credentials of people and agents, now wait. `comity node doctor` names them."
             )
-            out.print(f"Make the undone changes again. Then confirm: {confirming(hand.home)}")
+            out.print(f"Make the undone changes again. Then confirm: {confirm_command(hand.home)}")
 
     show(renewed_value(renewed), at.as_json, say)
 

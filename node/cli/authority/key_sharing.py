@@ -34,7 +34,7 @@ def share(
     who get the tables.
     """
     from comity.node.client.value_forms import key_id
-    from comity.node.home.data_keys import SECRET_BYTES, as_handed, shared_key
+    from comity.node.home.data_keys import SECRET_BYTES, shared_key, shared_key_file
     from comity.node.home.private_files import write_file
     from comity.node.signing.known_names import wanted_purpose_warnings
 
@@ -43,7 +43,7 @@ def share(
     require_free(out, force=False)
     coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
     key = (None if new else shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(SECRET_BYTES)
-    write_file(out, as_handed(purpose, key), replace=False)
+    write_file(out, shared_key_file(purpose, key), replace=False)
     warn([*_keep(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)], strict=False)
     show_lines(
         {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)},
@@ -61,11 +61,11 @@ def take(
 ) -> None:
     """Import the pseudonymization key that another owner shares, so that your pseudonyms match theirs."""
     from comity.node.client.value_forms import key_id
-    from comity.node.home.data_keys import read_handed, shared_key
+    from comity.node.home.data_keys import read_shared_key_file, shared_key
 
     hand = at.hand()
     hand.require_made()
-    purpose, key = read_handed(file)
+    purpose, key = read_shared_key_file(file)
     coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
     if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
         raise ConfigError(

@@ -22,7 +22,7 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.cli.terminal.words import counted, minute, short, statement_said, when
+from comity.node.cli.terminal.words import counted, minute, short, statement_text, when
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
@@ -101,9 +101,9 @@ def review(
 
     If a request waits with other code than the checkout has, the command says so before it asks.
     """
-    from comity.node.signing.code import CodeSelection, StatementOptions, forge_word
+    from comity.node.signing.code import CodeSelection, StatementOptions, forge_parameters
 
-    forge = forge_word(forge_author or [], forge_reviewer or [], revision)
+    forge = forge_parameters(forge_author or [], forge_reviewer or [], revision)
     signing = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
     _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
 
@@ -210,7 +210,7 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
         for statement in look["statements"]:
             why = statement["why"]
             state = f"does not count: {why}" if why else f"until {when(statement['not_after'])}"
-            out.print(f"  {short(statement['record'])}: {statement_said(statement)}, {state}")
+            out.print(f"  {short(statement['record'])}: {statement_text(statement)}, {state}")
         if look["note"]:
             out.print(f"  Note: {look['note']}")
 
@@ -227,7 +227,7 @@ def list_code(at: CommonOptions) -> None:
         ("ASSETS", "STATEMENT", "STATE", "UNTIL", "RECORD"),
         lambda statement: (
             statement["assets"],
-            statement_said(statement),
+            statement_text(statement),
             "in force" if statement["state"] == "counts" else statement["state"],
             minute(statement["not_after"]),
             short(statement["record"]),

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from comity.node.cli.decisions.decision_words import say_decision
-from comity.node.cli.decisions.evaluation_traces import say_workings
+from comity.node.cli.decisions.evaluation_traces import say_traces
 from comity.node.cli.decisions.intent_words import ID_DIGITS, RUN_DIGITS, slots_of
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -100,7 +100,7 @@ def show_decision(
 
     def say(out: Console) -> None:
         say_decision(out, decided) if decided else out.print(f"Intent {traces['intent']}: not decided")
-        say_workings(out, traces)
+        say_traces(out, traces)
 
     show({**decided, **traces} if decided else traces, at.as_json, say)
     if traces["votes_missing"] or not all(v["equal"] for w in traces["workings"] for v in w["votes"]):

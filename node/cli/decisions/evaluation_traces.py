@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.output import Console
-from comity.node.cli.terminal.words import counted, short, slot_of, statement_said, term, when
+from comity.node.cli.terminal.words import counted, short, slot_of, statement_text, term, when
 
 if TYPE_CHECKING:
     from comity.node.client.reason_answers import (
@@ -41,7 +41,7 @@ _SUPPORTS: Final = {
 """The reasons for a part of the weight, by code."""
 
 
-def say_workings(out: Console, decision: DecisionWorkings) -> None:
+def say_traces(out: Console, decision: DecisionWorkings) -> None:
     """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
         out.print(f"The decision names the vote {short(vote)}, which is not held here.")
@@ -122,13 +122,13 @@ def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
         recognition = _RECOGNISED.get(code, f"The result for the code is {code}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
-        say_lines(out, evidence.get("lines", ()))
+        say_checks(out, evidence.get("lines", ()))
     else:
         out.print(f"  Nobody measured the process that does the work: trust tier {evidence['tier']}.")
     _say_problem(out, evidence["problem"])
 
 
-def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
+def say_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
     """Print the checks of evidence. An arrow marks the one that decides the tier."""
     for line in lines:
         tier, arrow = line["tier"], "->" if line["deciding"] else "  "
@@ -155,7 +155,7 @@ def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
 
 def _say_code(out: Console, group: JudgedClass) -> None:
     for statement in group.get("statements", ()):
-        out.print(f"    Its code is {statement_said(statement)} ({short(statement['record'])}).")
+        out.print(f"    Its code is {statement_text(statement)} ({short(statement['record'])}).")
 
 
 def _say_class(out: Console, group: JudgedClass) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
-from comity.node.cli.decisions.evaluation_traces import say_lines
+from comity.node.cli.decisions.evaluation_traces import say_checks
 from comity.node.cli.decisions.intent_words import (
     VOTES,
     because_open,
@@ -31,13 +31,13 @@ from comity.node.cli.decisions.why_verdicts import (
     is_offered,
     is_served,
     listed_in,
-    of_asset,
+    narrowed_to,
     verdict_on_asset,
 )
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import short, slot_of, statement_said, term, when
+from comity.node.cli.terminal.words import short, slot_of, statement_text, term, when
 from comity.node.client.problems import first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
@@ -161,13 +161,13 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
     from comity.node.cli.terminal.each_coalition import run_in_each
     from comity.node.client import NotFoundError
     from comity.node.client.coalition_choice import label, present
-    from comity.node.coalition.memberships import belongings
+    from comity.node.coalition.memberships import home_coalitions
 
     home, out = at.hand().home, Console()
     if subject is not None:
         run_in_each(home, lambda chosen: _about_subject(replace(at, coalition=chosen), subject, what))
         return
-    memberships = list(belongings(home).values())
+    memberships = list(home_coalitions(home).values())
     answers: dict[str, Reasons] = {}
     silent: list[str] = []
     for belonging in present(memberships):
@@ -239,7 +239,7 @@ def _say_why(
     if reasons["what"] == "asset":
         meant = intents_meant(reasons) if is_current else []
         requests = (
-            meant if meant and not full else [of_asset(request, reasons["name"]) for request in requests]
+            meant if meant and not full else [narrowed_to(request, reasons["name"]) for request in requests]
         )
         if reasons.get("column") and meant and not reasons["observed"]:
             _say_column(out, reasons, meant[-1])
@@ -419,7 +419,7 @@ def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full:
     standing: str = asked["standing"]
     of_permit = standing == "permitted" and decided is not None and not cannot_begin(asked)
     words = STANDINGS.get("stopped" if cannot_begin(asked) else standing, "")
-    meaning = came_of(request, reasons["now"]) if of_permit else words
+    meaning = permit_use(request, reasons["now"]) if of_permit else words
     if standing == "refused" and decided is not None and decided["outcome"] == "defer":
         standing, meaning = "left out", "its permit covers only other outputs; run the step again later"
     # People pass on the id of an intent that still waits.
@@ -475,7 +475,7 @@ def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]
             named(name) for name, rows in by_asset.items() if any(other["record"] == record for other in rows)
         ]
         period = f"{when(row['at'])}, until {when(row['not_after'])}"
-        out.print(f"  code of {first_of(assets)}: {statement_said(row)}, {period}")
+        out.print(f"  code of {first_of(assets)}: {statement_text(row)}, {period}")
         if row["state"] != "counts":
             out.print(f"    which counted then, and does not count now: {row['why'] or row['state']}")
 
@@ -495,7 +495,7 @@ def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
             out.print(f"    which changes nothing: {approval['why']}")
 
 
-def came_of(request: ReasonIntent, now: int) -> str:
+def permit_use(request: ReasonIntent, now: int) -> str:
     """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
     for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged and not promoted do not count as made.
@@ -554,7 +554,7 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
         out.print(
             f"  evidence: {evidence['type']}, tier {evidence['tier']}{', fresh' * (evidence['freshness'] == 'fresh')}"
         )
-        say_lines(out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"])
+        say_checks(out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"])
 
 
 def _say_higher_tier(out: Console, asked: IntentDetails) -> None:

@@ -129,7 +129,7 @@ def verdicts_of(explanation: Reasons) -> Iterator[Verdict]:
     newest: dict[tuple[str, str], Verdict] = {}
     for request in sorted(explanation["intents"], key=_recency):
         for asset in dict.fromkeys(row["asset"] for row in request["intent"]["assets"]):
-            verdict = _verdict(explanation, of_asset(request, asset), asset)
+            verdict = _verdict(explanation, narrowed_to(request, asset), asset)
             before = newest.get((asset, verdict.step), verdict)
             # A second intent also names the outputs that were staged under the first.
             is_done = (before.state, before.generation) == (State.WRITTEN, verdict.generation)
@@ -209,7 +209,7 @@ def intents_meant(reasons: Reasons) -> list[ReasonIntent]:
     The newest request for a later generation comes first. The intents of the wrong and the current version follow.
     """
     asset, wrong = reasons["name"], reasons["wrong"]
-    requests = [of_asset(request, asset) for request in reasons["intents"]]
+    requests = [narrowed_to(request, asset) for request in reasons["intents"]]
     behind = [
         request
         for version in (wrong["actuation"] if wrong else "", reasons["actuation"])
@@ -238,7 +238,7 @@ def _recency(request: ReasonIntent) -> tuple[int, ...]:
     return asked["at"], len(copies), not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
 
 
-def of_asset(request: ReasonIntent, asset: str) -> ReasonIntent:
+def narrowed_to(request: ReasonIntent, asset: str) -> ReasonIntent:
     """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
     asked, decided = request["intent"], request["decision"]
     places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]

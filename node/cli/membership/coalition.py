@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.membership.coalition_invite import AutomationOption, ExpectKeyOption
-from comity.node.cli.membership.coalition_proposals import require_kept
+from comity.node.cli.membership.coalition_proposals import require_proposal_file
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -216,7 +216,7 @@ def show_file(
 
     hand = at.hand()
     if file is not None:
-        require_kept(hand, file)
+        require_proposal_file(hand, file)
     content = read_coalition(file) if file is not None else hand.coalition()
     with naming(file or hand.home.coalition):
         standing = standing_of(content)
@@ -469,7 +469,7 @@ def list_coalitions(at: CommonOptions) -> None:
 
     Other commands take a name or an id of this list with --coalition.
     """
-    from comity.node.coalition.memberships import belongings, memberships
+    from comity.node.coalition.memberships import home_coalitions, memberships
 
     hand = at.hand()
     hand.require_made()
@@ -489,7 +489,7 @@ def list_coalitions(at: CommonOptions) -> None:
     rows += [
         {"name": e.name, "coalition": e.coalition, "part": e.part, "epoch": -1, "members": []}
         | {"file": str(home.coalition), "roots": str(home.roots)}
-        for home, e in belongings(hand.home).items()
+        for home, e in home_coalitions(hand.home).items()
         if e.coalition not in listed
     ]
     show_rows(

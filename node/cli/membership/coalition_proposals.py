@@ -84,7 +84,7 @@ def propose(
     # The node refuses a time after the longest one, and its clock may be behind.
     lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
     until = now() + lasts if is_own and (days or not before) else 0
-    value: Any = hand_in(hand, content, until=until, reason=reason if is_own else "")
+    value: Any = submit_draft(hand, content, until=until, reason=reason if is_own else "")
 
     def say(out: Console) -> None:
         _say_proposal(out, hand, value)
@@ -149,7 +149,7 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
         warn([f"{proposal['member']} has withdrawn this draft. It still counts if all sign it"], strict=False)
 
 
-def require_kept(hand: Hand, file: Path) -> None:
+def require_proposal_file(hand: Hand, file: Path) -> None:
     """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
     from comity.node.home.home import Home
 
@@ -161,7 +161,7 @@ def require_kept(hand: Hand, file: Path) -> None:
         )
 
 
-def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
+def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
     from comity.node.client.governance_forms import ProposalForm
     from comity.node.coalition.signed_successors import note_sent

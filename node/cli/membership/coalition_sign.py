@@ -12,7 +12,12 @@ from typing import Any, Final
 import typer
 
 from comity.attestation.authority.authoring import Author
-from comity.node.cli.membership.coalition_proposals import hand_in, newcomers_of, require_kept, require_open
+from comity.node.cli.membership.coalition_proposals import (
+    newcomers_of,
+    require_open,
+    require_proposal_file,
+    submit_draft,
+)
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -34,9 +39,9 @@ from comity.node.client.governance_answers import EpochProposal
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
-from comity.node.coalition.memberships import belongings, require_new_name
+from comity.node.coalition.memberships import home_coalitions, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
-from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent
+from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
 from comity.node.coalition.verifying import require_author, verified
 from comity.node.coalition.view import bodies_missing, changes_of, governance_of, standing_of
 from comity.node.maintenance.joining import join_coalition
@@ -88,7 +93,7 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     """
     hand = at.hand()
     matches: list[tuple[Path, EpochProposal]] = []
-    for home, belonging in (belongings(hand.home) if hand.home.config.exists() else {}).items():
+    for home, belonging in (home_coalitions(hand.home) if hand.home.config.exists() else {}).items():
         if at.coalition and home != hand.home:
             continue
         # A coalition that is out, or a node that is stopped, has no proposal to sign.
@@ -126,7 +131,7 @@ def sign_file(
     at: SigningOptions, file: Path, days: int, out: Path | None, *, yes: bool, question: str = "Sign this?"
 ) -> None:
     hand = at.hand()
-    require_kept(hand, file)
+    require_proposal_file(hand, file)
     before = read_coalition(file)
     hand = hand.within(before.coalition)
     running().home = hand.home
@@ -189,7 +194,7 @@ def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
     newest = file.newest
     try:
         hand.await_start()
-        hand_in(hand, file)
+        submit_draft(hand, file)
     except NodeError:
         # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
         with suppress(NodeError):
@@ -231,7 +236,7 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
     hand = at.hand()
     if at.coalition or not hand.home.has_several:
         hand.coalition()
-    by_home = belongings(hand.home)
+    by_home = home_coalitions(hand.home)
     meant = [by_home[hand.home]] if at.coalition else present(list(by_home.values()))
     author = hand.organization(at.organization_key, None)
     rows: list[dict[str, Any]] = []
@@ -299,7 +304,7 @@ def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
     hand = at.hand()
     member = hand.config().member
     is_id = is_prefix(str(named)[:63]) and not named.exists()
-    draft, files = unsent(hand.home, member, str(named) if is_id else named)
+    draft, files = unsent_signature(hand.home, member, str(named) if is_id else named)
     claim = (
         "no copy with your signature has left this machine, and no other copy exists. If one does, and all members sign"
         " both drafts, the coalition splits in two"

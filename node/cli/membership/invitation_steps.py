@@ -27,7 +27,7 @@ from comity.node.home.address import is_local
 from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
 from comity.node.messages.escaping import word
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
@@ -146,7 +146,7 @@ def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence
     return classes
 
 
-def take(hand: Hand, file: CoalitionFile) -> JoinResult:
+def join_with_file(hand: Hand, file: CoalitionFile) -> JoinResult:
     """Join with a file, as `comity coalition join FILE` does."""
     with TemporaryDirectory(dir=hand.home.invitations) as folder:
         write_coalition(path := Path(folder) / "coalition.toml", file)
@@ -198,13 +198,13 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
 
 def _issue(at: SigningOptions, hand: Hand, authority_class: str) -> str:
     options = CredentialOptions(AUTOMATION, "automation", (authority_class,), node_key=True)
-    record, body = issued(hand, options, organization_key=at.organization_key)
+    record, body = sign_credential(hand, options, organization_key=at.organization_key)
     try:
         hand.await_start()
         hand.deliver(record, None)
     except NodeNotRunningError:
         # The node reads it from the coalition file when it starts.
         file = hand.coalition()
-        take(hand, replace(file, records=(*file.records, record)))
+        join_with_file(hand, replace(file, records=(*file.records, record)))
     tell(at, f"Issued the credential {record.id.hex()[:16]} to {AUTOMATION}, until {when(body.not_after)}.")
     return record.id.hex()

@@ -86,7 +86,7 @@ def join_by_code(
     file = parse_coalition(visit.until("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
         raise ConfigError("the inviter has sent another coalition than you have signed. Nothing was joined")
-    joined = steps.take(hand, replace(file, name=epoch_of(file.epochs[-1]).coalition_name))
+    joined = steps.join_with_file(hand, replace(file, name=epoch_of(file.epochs[-1]).coalition_name))
     visit.end(msgspec.structs.replace(signed.request, ended="joined"))
     steps.finish(at, hand, joined, automation)
 

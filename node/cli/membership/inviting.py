@@ -21,7 +21,7 @@ from comity.attestation.bundles.engine import engine_id
 from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.guests import guest_key
 from comity.node.cli.membership import invitation_steps as steps
-from comity.node.cli.membership.coalition_proposals import DAYS, hand_in, require_open
+from comity.node.cli.membership.coalition_proposals import DAYS, require_open, submit_draft
 from comity.node.cli.membership.epoch_effects import consequences
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
@@ -197,7 +197,7 @@ def run_invitation(
         if founding is None:
             _propose(at, hand, file, card.member)
             return
-        joined = steps.take(hand, file)
+        joined = steps.join_with_file(hand, file)
     steps.finish(at, hand, joined, automation)
 
 
@@ -231,7 +231,7 @@ def invite_founders(
         for name, request in _replies(at, codes, until, members):
             file = _with_signature(file, file.draft or draft, cards[name], request)
             _stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
-        joined = steps.take(hand, file)
+        joined = steps.join_with_file(hand, file)
     steps.finish(at, hand, joined, automation)
 
 
@@ -469,7 +469,7 @@ def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str)
     require_open(hand, file, "propose")
     _require_no_proposal(hand)
     keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)
-    entry = hand_in(hand, file, until=now() + DAYS * DAY_S)
+    entry = submit_draft(hand, file, until=now() + DAYS * DAY_S)
     others = ", ".join(entry["missing"])
     _stage(
         at,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -172,7 +172,7 @@ def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Devic
     out.print(
         f"The rules of {value['policy']} are now in force" + ("." if value["written"] else ", as they were.")
     )
-    say_proposals(out, value)
+    say_proposed_rules(out, value)
     out.print("An edit of the rules counts only after you publish it:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):

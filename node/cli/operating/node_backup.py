@@ -130,7 +130,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     from comity.node.coalition.memberships import memberships
     from comity.node.home.devices import Device
     from comity.node.home.remembered_devices import remember
-    from comity.node.home.restore_note import confirming
+    from comity.node.home.restore_note import confirm_command
     from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
     from comity.node.maintenance.key_renewal import renew
@@ -174,7 +174,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
         out.print(
             "Make the undone changes again. Then confirm the lists, credentials, copies and keys that wait:"
         )
-        out.print(f"  {confirming(hand.home)}")
+        out.print(f"  {confirm_command(hand.home)}")
 
     show(value, as_json, say)
 
@@ -200,7 +200,7 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
 
 
 def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> None:
-    from comity.node.maintenance.restores import revoking
+    from comity.node.maintenance.restores import revocation_command
 
     for sentence in aftermath.undone:
         out.print(sentence)
@@ -217,4 +217,4 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
     if aftermath.taken_back:
         out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
     for credential in aftermath.taken_back:
-        out.print(f"  {credential.subject}, {credential.state}: {revoking(hand.home, credential)}")
+        out.print(f"  {credential.subject}, {credential.state}: {revocation_command(hand.home, credential)}")

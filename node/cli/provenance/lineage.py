@@ -371,10 +371,10 @@ def carry(
     export a bundle from the old node directory, and verify it with the old roots.
     """
     from comity.node.home.home import Home
-    from comity.node.maintenance.foreign_lineage import carried
+    from comity.node.maintenance.foreign_lineage import lineage_notes
 
     hand = at.hand()
-    notes = carried(hand, Home(old), at.organization_key)
+    notes = lineage_notes(hand, Home(old), at.organization_key)
     client = hand.operator()
     for note in notes:
         client.submit_record(note.encoded())

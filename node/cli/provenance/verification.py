@@ -173,7 +173,7 @@ def _digest_of(file: Path) -> tuple[str, int]:
 
 
 @command(app, "list", "comity verification list released", "comity verification list released --json")
-def list_said(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
+def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """List the reports on a version, and whether each of them counts."""
     version = at.hand().reader().said_of_version(name, partition)
 

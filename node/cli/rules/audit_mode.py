@@ -69,7 +69,7 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
 def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
     from comity.node.client.audit_mode_file import read_observed
     from comity.node.home.config import read_config
-    from comity.node.home.home import read_noted, write_observed
+    from comity.node.home.home import read_governed_file, write_observed
     from comity.node.home.restore_note import read_restores
 
     hand = at.hand()
@@ -82,7 +82,7 @@ def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
     if observed != before:
         write_observed(home, observed)
     problem = _sign_change(hand) if home.governed.exists() else ""
-    noted = read_noted(home)
+    noted = read_governed_file(home)
     warnings = [
         f"no policy covers {assets_as_written(name)}: is the name right?"
         for name in wholes

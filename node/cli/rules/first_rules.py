@@ -96,7 +96,7 @@ def _read_project(dagster: Path | None) -> dict[str, Location]:
     return read_tables(projects)
 
 
-def say_proposals(out: Console, value: dict[str, Any]) -> None:
+def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
     """Print what was found in a project, so that people look at it."""
     for failure in value["unread"]:
         out.print(

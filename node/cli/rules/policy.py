@@ -11,7 +11,7 @@ import typer
 
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -107,7 +107,7 @@ def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
     out.print(f"Wrote {listed}" if listed else f"Wrote nothing, because {folder} has rules already.")
     if value["ruled"] and value["assets"] and not value["additions"]:
         out.print(f"They cover the {counted(value['assets'], 'asset')} of the project.")
-    say_proposals(out, value)
+    say_proposed_rules(out, value)
 
 
 @command(
@@ -270,7 +270,7 @@ def try_policy(
 
     The status is 1 if a decision would change, or if no decision can be judged again.
     """
-    from comity.node.cli.rules.policy_test_words import grouped, say_tried
+    from comity.node.cli.rules.policy_test_words import grouped_trial, say_tried
     from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
     from comity.node.coalition.governance_files import draft_form
     from comity.node.signing.hand import now
@@ -290,7 +290,7 @@ def try_policy(
             progress.told(f"the node judges past decisions again: {judged + len(unjudged)}")
             if not before:
                 break
-    value = grouped(judged, others, unjudged)
+    value = grouped_trial(judged, others, unjudged)
     show(value, at.as_json, lambda out: say_tried(out, value, hand.config().member))
     if others or (unjudged and not judged):
         raise typer.Exit(NEGATIVE)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.cli.membership.coalition_proposals import DAYS, hand_in
+from comity.node.cli.membership.coalition_proposals import DAYS, submit_draft
 from comity.node.cli.membership.coalition_words import say_changes, say_warnings
 from comity.node.cli.membership.epoch_effects import newly_shared
 from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
@@ -222,7 +222,7 @@ def _bring_into_force(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -
             # A draft that was signed and never sent would stand in the way of the next.
             hand.operator().status()
             note_drafted(hand.home, hand.config().member, draft, path)
-            proposal = hand_in(hand, signed, until=now() + DAYS * DAY_S)
+            proposal = submit_draft(hand, signed, until=now() + DAYS * DAY_S)
             return {"in_force": False, "missing": proposal["missing"], "draft": proposal["draft"]}
         note_drafted(hand.home, hand.config().member, draft, path)
         write_coalition(path, signed)

@@ -14,7 +14,7 @@ from comity.node.client.governance_forms import OtherDecision, UnjudgedDecision
 from comity.node.messages.sentences import with_columns
 
 
-def grouped(
+def grouped_trial(
     judged: int, others: Iterable[OtherDecision], unjudged: Iterable[UnjudgedDecision]
 ) -> dict[str, Any]:
     """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""

@@ -121,9 +121,9 @@ def withdraw_reference(
     out: OutOption = None,
 ) -> None:
     """Withdraw reference values or an endorsement with the organization's key. Decisions that used them stay valid."""
-    from comity.node.signing.credentials import revoked
+    from comity.node.signing.credentials import sign_revocation
 
     hand, kinds = at.hand().holding(named), ("reference_values", "endorsement")
-    signed = revoked(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
+    signed = sign_revocation(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
     sentence = f"{signed.header.member} withdraws {short(signed.header.subject[0].hex())}."
     deliver(hand, signed, out, sentence, as_json=at.as_json)

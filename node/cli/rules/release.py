@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from comity.node.cli.rules.release_show import show_result
-from comity.node.cli.rules.release_versions import chosen, confirm, in_words, what_next
+from comity.node.cli.rules.release_versions import chosen_versions, confirm, in_words, what_next
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
@@ -129,7 +129,7 @@ def approve(
     if not is_named and (key is None or not _needs_version(hand, whole, to)):
         _agree_to_all(at, hand, author, credential, whole, to, days or ASSET_DAYS, out)
         return
-    rows = chosen(_versions(hand, whole), version, to, partition, ("waiting",))
+    rows = chosen_versions(_versions(hand, whole), version, to, partition, ("waiting",))
     confirm(at, rows, "Approve these copies?", yes=yes or bool(version))
 
     def sign(row: ReleaseEntry) -> SignedRecord:
@@ -227,7 +227,7 @@ def decline(
     if not reason:
         raise typer.BadParameter("say why you decline", param_hint="--reason")
     require_reason(reason)
-    rows = chosen(_versions(hand, whole), version, "", partition, ("waiting", "approved"))
+    rows = chosen_versions(_versions(hand, whole), version, "", partition, ("waiting", "approved"))
     confirm(at, rows, "Decline these copies?", yes=yes or bool(version))
     signed = (
         version_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())

@@ -18,7 +18,7 @@ SHOWN_MAX: Final = 20
 """Versions that are listed before the question. More would push the first ones off the screen."""
 
 
-def chosen(
+def chosen_versions(
     rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
 ) -> list[ReleaseEntry]:
     """One version, or else the newest that is in one of some states, of each partition and for each recipient.

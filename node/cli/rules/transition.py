@@ -133,10 +133,12 @@ def withdraw_transition(
 ) -> None:
     """Withdraw a transition with the organization's key. Decisions that used it stay valid."""
     from comity.node.client import NodeError
-    from comity.node.signing.credentials import revoked
+    from comity.node.signing.credentials import sign_revocation
 
     hand, warnings = at.hand().holding(named), list[str]()
-    signed = revoked(hand, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",))
+    signed = sign_revocation(
+        hand, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
+    )
     taken = signed.header.subject[0].hex()
     with contextlib.suppress(NodeError):
         rows = hand.reader().transitions()

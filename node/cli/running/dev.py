@@ -195,7 +195,7 @@ class _Session:
         from comity.node.coalition.coalition_file import read_coalition
         from comity.node.dev.dagster_processes import answer_of, load, serve
         from comity.node.dev.folder import COALITION, REALM
-        from comity.node.dev.founding import FIRST_ASSET, found, make_first_asset, require_resumable
+        from comity.node.dev.founding import FIRST_ASSET, found_members, make_first_asset, require_resumable
         from comity.node.home.private_files import write_file
 
         folder = self.folder
@@ -209,7 +209,7 @@ class _Session:
             file = read_coalition(folder.coalition)
         else:
             self._say(f"Founding a coalition of three throw-away members in {folder.path}")
-            file = found(folder)
+            file = found_members(folder)
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
         project = answer_of(self.program) if self.program is not None else None
         if project is not None and not self.as_json:

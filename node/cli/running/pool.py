@@ -141,7 +141,7 @@ def _pool(
 
     def say_answer(site: str, answer: SiteAnswer) -> None:
         if not at.as_json:
-            tell(asking.in_words(site, answer))
+            tell(asking.site_state_text(site, answer))
 
     try:
         outcome = asking.pooled(client, request, say_answer)

@@ -42,7 +42,7 @@ def start(
     COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
     """
     from comity.node.signing.counterparts import hands_of
-    from comity.node.signing.credentials import CredentialOptions, issued
+    from comity.node.signing.credentials import CredentialOptions, sign_credential
     from comity.node.signing.previews import realm_named
 
     hand, realm = at.hand(), realm_named(name)
@@ -57,7 +57,9 @@ def start(
         hours=hours,
     )
     hands = [hand] if at.coalition else hands_of(hand)
-    (record, body), *others = signed = [issued(h, wish, organization_key=at.organization_key) for h in hands]
+    (record, body), *others = signed = [
+        sign_credential(h, wish, organization_key=at.organization_key) for h in hands
+    ]
     warnings = [text for here in hands for text in credential_warnings(here, body, named=bool(asset))]
     warn(warnings, strict=False)
     done, *_ = [here.deliver(credential, None) for here, (credential, _) in zip(hands, signed, strict=True)]
@@ -80,11 +82,11 @@ def accept(
     A policy can then permit production only code that has passed. Production's permits name this statement as
     evidence. The command refuses if something of the preview is undecided, was not materialized, or was invalidated.
     """
-    from comity.node.signing.previews import passed, realm_named
+    from comity.node.signing.previews import passed_preview, realm_named
     from comity.node.signing.publications import publisher_warnings, reference_record
 
     hand, realm = at.hand(), realm_named(name)
-    trial = passed(hand, realm)
+    trial = passed_preview(hand, realm)
     author = hand.organization(at.organization_key, hand.coalition_id())
     record = reference_record(author, trial.distributions, [trial.code], days=days, seen=trial.versions)
     done = hand.deliver(record, None)
@@ -120,7 +122,7 @@ def end(
     from comity.node.signing import previews
 
     hand, realm = at.hand(), previews.realm_named(name)
-    left = previews.remains(hand, realm, folder or ())
+    left = previews.preview_contents(hand, realm, folder or ())
     files, size = left.size()
     value: dict[str, Any] = {
         "realm": realm,

@@ -10,7 +10,7 @@ from comity.node.cli.terminal.errors import OK, described
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import label, present
-from comity.node.coalition.memberships import belongings, problems
+from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.core.covered_assets import OUT
 from comity.node.home.home import Home
 from comity.protocol.errors import ComityError, ConfigError, StoreError
@@ -22,7 +22,7 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
     Raises:
         ComityError: no coalition knows what the command asks for, or only one that is out could.
     """
-    by_home = belongings(home)
+    by_home = home_coalitions(home)
     memberships = list(by_home.values())
     chosen, out = present(memberships), Console()
     status, unanswered = OK, list[ComityError]()
@@ -37,7 +37,9 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
             out.print("This coalition has no record of it.")
         except ComityError as exc:
             code, message, _ = described(exc)
-            if code != OUT and not (isinstance(exc, ConfigError | StoreError) and place in problems(home)):
+            if code != OUT and not (
+                isinstance(exc, ConfigError | StoreError) and place in coalition_problems(home)
+            ):
                 raise
             unanswered.insert(0, exc)
             out.print(f"No answer: {message}.")

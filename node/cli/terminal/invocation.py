@@ -78,9 +78,9 @@ def _label(home: Home | None) -> str:
     with suppress(ComityError, OSError, RuntimeError):
         place = home or find_home(None, os.environ)
         if place.has_several:
-            from comity.node.coalition.memberships import belongings
+            from comity.node.coalition.memberships import home_coalitions
 
-            by_home = belongings(place)
+            by_home = home_coalitions(place)
             memberships = list(by_home.values())
             current = by_home.get(place) if home is not None and place.undecided is None else None
             chosen = present(memberships)
@@ -107,9 +107,9 @@ def warnings_of(home: Home) -> list[str]:
     now = running()
     if not home.has_several or not now.names.isdisjoint(_TELL_THEMSELVES):
         return []
-    from comity.node.coalition.memberships import problems
+    from comity.node.coalition.memberships import coalition_problems
 
-    new = {name: problem for name, problem in problems(home).values() if name not in now.warned}
+    new = {name: problem for name, problem in coalition_problems(home).values() if name not in now.warned}
     now.warned.update(new)
     effect = "answers lack its records" if now.only_reads else "nothing is done in it"
     return [f"the coalition {name} is out, so {effect}: {problem}" for name, problem in new.items()]

@@ -54,7 +54,7 @@ def term(form: Term) -> str:
     return spelled(TermForm(form["code"], form["parameters"], form["rule"], form["message"]))
 
 
-def statement_said(row: CodeStatement) -> str:
+def statement_text(row: CodeStatement) -> str:
     """Return what a statement says about code. The word of CI is never shown as a person's review."""
     if row["claim"] == "reviewed" and row["kind"] == "automation":
         return f"reviewed at the forge as {named(row['revision'])}, says CI ({row['by']})"

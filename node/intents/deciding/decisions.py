@@ -68,7 +68,7 @@ from comity.node.intents.drafting.shares import (
     CoalitionDraft,
     drafted,
     drafts_of,
-    is_under_observation,
+    is_step_in_audit_mode,
     shares_in_one_way,
 )
 from comity.protocol.bodies.execution import Intent
@@ -86,7 +86,7 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
         Refused: as `drafted`; `member_left`, `restore_unconfirmed`, `store_set_back`.
     """
     form = with_lists(core, form)
-    if not is_under_observation(core, form):
+    if not is_step_in_audit_mode(core, form):
         require_lists_of_step(core, form, _obligations_foreseen(core, form, defaults))
     forms = shares_in_one_way(core, form, defaults)
     if not forms:

@@ -15,8 +15,8 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, Fault, Judgement
-from comity.attestation.judgement.explain import Explanation, both, explain, supposing
-from comity.attestation.judgement.inherited_classes import given, packed
+from comity.attestation.judgement.explain import Explanation, explain, merge_assumed, supposing
+from comity.attestation.judgement.inherited_classes import classes_given, packed
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
@@ -42,9 +42,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.code import needs_told
+from comity.node.facts.code import detailed_needs
 from comity.node.facts.evidence import foreseen
-from comity.node.facts.step_answers import PERMITTED, claimed_outputs, reason_of
+from comity.node.facts.step_answers import PERMITTED, claimed_outputs, way_sentence
 from comity.node.facts.undeclared_columns import with_ended
 from comity.node.intents.deciding.joint_decision import Place, distinct, met_outputs
 from comity.node.intents.drafting.column_notes import with_notes
@@ -94,7 +94,7 @@ def explain_step(
     """
 
     def explained(deciding: CoalitionCore, share: StepForm) -> ExplainAnswer:
-        lacking = dict.fromkeys(not_made(deciding, share) if supposes_inputs else ())
+        lacking = dict.fromkeys(missing_partitions(deciding, share) if supposes_inputs else ())
         try:
             case, chosen = supposed_case(deciding, share, defaults_in(deciding, defaults), lacking, tier)
         except Refused as exc:
@@ -106,7 +106,7 @@ def explain_step(
             tier=case.granted.tier,
             way=chosen.way,
             ways=list(chosen.tried),
-            way_reason=reason_of(chosen.tried),
+            way_reason=way_sentence(chosen.tried),
             inputs_supposed=sorted(lacking),
         )
 
@@ -130,7 +130,7 @@ def explain_step(
     return answer
 
 
-def perhaps_read(form: StepForm) -> StepForm:
+def with_possible_inputs(form: StepForm) -> StepForm:
     """The step with every input slot that an explanation may read.
 
     If an input names no partition, it may stand for any partition of the outputs.
@@ -200,7 +200,7 @@ def supposed_case(
     return replace(case, granted=granted), chosen
 
 
-def not_made(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
+def missing_partitions(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
     """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
     slots = [(entry.asset, entry.partition) for entry in form.inputs]
     realm = realm_foreseen(core, form.credential, form.ticket)
@@ -221,7 +221,7 @@ def _state_supposed(core: CoalitionCore, case: Case, asset: str) -> GovernanceSt
         purpose=case.intent.body.purpose,
         weight=ONE,
         data_classes=tuple(sorted({rule.data_class for rule in governance.rules_for(asset)})),
-        column_classes=packed(governance, given(governance, asset))[:TERMS_MAX] if follows else (),
+        column_classes=packed(governance, classes_given(governance, asset))[:TERMS_MAX] if follows else (),
         vouched=bool(governance.recognitions(case.ask.body.t)),
     )
 
@@ -251,7 +251,7 @@ def _supposed_input(core: CoalitionCore, asset: str, state: GovernanceState) -> 
     return Input(version, state)
 
 
-def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
+def counting_warnings(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
     """Warn if an output probably has counts in a column, or persons, and the obligations count rows instead.
 
     The columns are those of the intent, and those that the policies list for the asset.
@@ -286,7 +286,7 @@ def _answer(
     causes = causes_shown(core, union(*(verdict.causes for verdict in outcomes)), outcome)
     if any(need.code == VOUCHER for verdict in outcomes for need in verdict.needs):
         causes += map(cause_form, core.carried.causes(core, case.intent))
-    in_words = partial(needs_told, core, case.intent, judgements=judgement.classes)
+    in_words = partial(detailed_needs, core, case.intent, judgements=judgement.classes)
     needs = in_words(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(
         outcome=outcome,
@@ -295,13 +295,13 @@ def _answer(
         needs=[*needs, *reach.needs],
         lifts=[in_words(map(need_form, lift)) for lift in explanation.lifts],
         lifted=[
-            _permitted(case, judge(replace(case, granted=both(case.granted, supposing(lift)))))
+            _permitted(case, judge(replace(case, granted=merge_assumed(case.granted, supposing(lift)))))
             for lift in explanation.lifts
         ],
         warnings=[
             f"{group.asset}: {doubt}"
             for group, verdict in zip(case.intent.body.classes, outcomes, strict=True)
-            for doubt in row_counts(case, group, verdict.obligations)
+            for doubt in counting_warnings(case, group, verdict.obligations)
         ],
         weights=[
             Weighed(

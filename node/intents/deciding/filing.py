@@ -24,7 +24,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.code_notes import keep_sources
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
+from comity.node.facts.evidence import has_device, has_other_evidence, is_aging, sources_named
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, assets_made, case_of, run_of
 from comity.node.intents.drafting.execution_modes import ChosenDraft
@@ -44,7 +44,7 @@ def ask_if_lapsed(core: CoalitionCore, intent: bytes, context: ContextForm | Non
 
     If the context has a device, the ask follows its evidence.
     """
-    if not has_device(core, context) and wants_asking(core, intent):
+    if not has_device(core, context) and has_lapsed_permit(core, intent):
         for lapsed in (intent, *_lapsed_in_same_run(core, intent)):
             core.ask_again(lapsed)
 
@@ -54,9 +54,13 @@ def _renew_evidence(core: CoalitionCore, intent: bytes, context: ContextForm | N
     tracked = core.requester.tracked(intent)
     if tracked is None or context is None or has_device(core, context):
         return
-    will_ask = tracked.standing != "permitted" or wants_asking(core, intent)
+    will_ask = tracked.standing != "permitted" or has_lapsed_permit(core, intent)
     # If it was never asked for, it may wait for the device of a process that has failed.
-    if not tracked.asks or is_of_another(core, tracked, context) or (will_ask and is_aging(core, tracked)):
+    if (
+        not tracked.asks
+        or has_other_evidence(core, tracked, context)
+        or (will_ask and is_aging(core, tracked))
+    ):
         sources = sources_named(tracked.intent.body.classes)
         replace_evidence(core, intent, attestation(core, intent, context, sources))
 
@@ -237,7 +241,7 @@ def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
 
-def wants_asking(core: CoalitionCore, intent: bytes) -> bool:
+def has_lapsed_permit(core: CoalitionCore, intent: bytes) -> bool:
     """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
     tracked = core.requester.tracked(intent)
     if tracked is None or (permit := tracked.standing_permit) is None:
@@ -257,7 +261,7 @@ def _lapsed_in_same_run(core: CoalitionCore, intent: bytes) -> list[bytes]:
         for other in others
         if other.intent != intent
         and other.status == "permitted"
-        and wants_asking(core, other.intent)
+        and has_lapsed_permit(core, other.intent)
         and not is_begun(core, other.intent)
     )
     return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))

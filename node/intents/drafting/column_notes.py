@@ -9,7 +9,14 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.inherited_classes import EVERY, given, labels_of, listing, naming, unpacked
+from comity.attestation.judgement.inherited_classes import (
+    EVERY,
+    classes_given,
+    labels_of,
+    listing,
+    naming,
+    unpacked,
+)
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.column_forms import REPLACED, ColumnCopy
 from comity.node.client.forms import ColumnNoteForm, OutputForm, StepForm
@@ -60,7 +67,7 @@ def with_notes(
         (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
     }
     for asset, entries in states:
-        classed.update(*unpacked(governance, entries).values(), *given(governance, asset).values())
+        classed.update(*unpacked(governance, entries).values(), *classes_given(governance, asset).values())
     noted: list[ItemClass] = []
     # Parents come before the outputs that are made from them.
     for group in classes:

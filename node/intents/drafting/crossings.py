@@ -21,8 +21,8 @@ from comity.attestation.judgement.inherited_classes import EVERY, ColumnsByLabel
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
-from comity.attestation.machines.invalidation import against
-from comity.attestation.machines.voucher_signing import VoucherChecker, stated
+from comity.attestation.machines.invalidation import version_findings
+from comity.attestation.machines.voucher_signing import VoucherChecker, vouched_state
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Request
 from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
@@ -219,12 +219,12 @@ def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[Coalit
         record = version.records[core]
         relied, _ = lineage_of((record.id,), core.holdings.get)
         is_contested = bool(core.holdings.adverse_about({record.id}))
-        spoken = against(core.holdings, record, core.clock.now()) if is_contested else None
+        spoken = version_findings(core.holdings, record, core.clock.now()) if is_contested else None
         governance, source = governance_in(core), Input(record, state)
         classed = inherited(governance, [source], relied)
         data = _Batch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
         if core is lower:
-            vouched = Vouched(core.coalition, stated(core.holdings, governance, source))
+            vouched = Vouched(core.coalition, vouched_state(core.holdings, governance, source))
             # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
             named = _translated(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})

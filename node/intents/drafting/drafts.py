@@ -451,7 +451,7 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
     return {*first.body.inputs(), *written}
 
 
-def observed_hint(core: CoalitionCore, asset: str) -> str:
+def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
     """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
     if not core.observed().covers(asset):
         return ""
@@ -466,7 +466,7 @@ def input_hint(
     core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
 ) -> str:
     """Say what to do about inputs that are not known here. The message before this hint names them."""
-    observed = observed_hint(core, asset)
+    observed = audit_mode_hint(core, asset)
     if observed:
         return observed
     known = [head.partition for head in standing_heads(core, asset, realm=realm)]

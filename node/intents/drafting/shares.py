@@ -26,7 +26,7 @@ class CoalitionDraft:
     chosen: ChosenDraft
 
 
-def is_under_observation(core: CoalitionCore, form: StepForm) -> bool:
+def is_step_in_audit_mode(core: CoalitionCore, form: StepForm) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
     if not core.observed().patterns:
         return False
@@ -64,7 +64,7 @@ def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[Coa
 def shares_in_one_way(
     core: CoalitionCore, form: StepForm, defaults: Defaults
 ) -> Mapping[CoalitionCore, StepForm]:
-    if is_under_observation(core, form):
+    if is_step_in_audit_mode(core, form):
         return {}
     cores = list(core.coalitions)
     forms = shares(cores, form, defaults)
@@ -112,7 +112,7 @@ def lacking_inputs(
     return list(lacking)
 
 
-def observed_shares(
+def audit_mode_shares(
     core: CoalitionCore, form: StepForm, defaults: Defaults
 ) -> Mapping[CoalitionCore, StepForm]:
     """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""

@@ -34,7 +34,12 @@ from comity.node.facts.audit_mode_outcomes import (
     state_foreseen,
 )
 from comity.node.facts.causes_shown import causes_by_mode
-from comity.node.intents.deciding.explanations import not_made, reach_of, row_counts, supposed_case
+from comity.node.intents.deciding.explanations import (
+    counting_warnings,
+    missing_partitions,
+    reach_of,
+    supposed_case,
+)
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import assets_made, input_hint, is_governed
 from comity.node.intents.runs.launches import WAITING
@@ -175,7 +180,7 @@ def _reasons_by_asset(
     read = {asset_id(core, entry.asset) for entry in form.inputs}
     observed = {name: state for name in read if (state := state_foreseen(core, name)) is not None}
     others = [entry for entry in form.inputs if asset_id(core, entry.asset) not in observed]
-    missing = not_made(core, replace(form, inputs=others))
+    missing = missing_partitions(core, replace(form, inputs=others))
     supposed = {**dict.fromkeys(missing), **observed}
     common = [_missing_input_reason(core, form, *lack) for lack in sorted(missing.items())[:1]]
     judged: dict[str, list[Seen]] = {}
@@ -305,7 +310,7 @@ def _reasons(core: CoalitionCore, case: Case, group: ItemClass, class_outcome: O
         yield Seen(outcome.value, cause_form(cause, sentences), needs)
     if not class_outcome.causes:
         yield Seen(class_outcome.mode.value, TermForm(class_outcome.mode), needs)
-    doubts = row_counts(case, group, class_outcome.obligations)
+    doubts = counting_warnings(case, group, class_outcome.obligations)
     for number, obligation in enumerate(class_outcome.obligations):
         term = obligation_form(obligation)
         message = "; ".join((with_counting(term), *(doubts if not number else ())))

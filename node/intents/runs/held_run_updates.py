@@ -26,7 +26,7 @@ from comity.node.facts.held_run_lookup import (
     UNHEARD_S_MAX,
     HeldRun,
     HeldStep,
-    held_in,
+    decode_held_run,
     held_run,
     held_runs,
     store_of_runs,
@@ -113,7 +113,7 @@ def _waits_for_the_same(
     """The run that waits for the same and did so first; empty if there is none."""
     heard = core.clock.now() - UNHEARD_S_MAX
     for row in store_of_runs(core).runs(same=same):
-        other = held_in(row)
+        other = decode_held_run(row)
         earlier = known is None or (other.since, other.run) < (since, form.run)
         if other.run != form.run and earlier and row.updated >= heard:
             return other.run
@@ -237,7 +237,7 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
     now = core.clock.now()
     if now - row.updated >= HEARD_EVERY_S:
         store_of_runs(core).save_run(replace(row, updated=now))
-    held = held_in(row)
+    held = decode_held_run(row)
     if held.ticket:
         return RunStanding(run, "ready", ticket=held.ticket)
     if any(_is_lost(core, step) for step in held.steps):

@@ -28,7 +28,7 @@ from comity.node.intents.deciding.decisions import answer, submit
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
-from comity.node.intents.drafting.shares import CoalitionDraft, drafted, is_under_observation
+from comity.node.intents.drafting.shares import CoalitionDraft, drafted, is_step_in_audit_mode
 from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.writing.encoding import pack
@@ -201,7 +201,7 @@ def explain_unit(
     """Explain what would be decided on a step that cannot be asked for yet."""
     asked = step_form(form, unit)
     try:
-        if is_under_observation(core, asked):
+        if is_step_in_audit_mode(core, asked):
             return ExplainAnswer(outcome="ungoverned")
         return explain_step(core, asked, defaults, reachable)
     except Refused as exc:

@@ -17,10 +17,10 @@ from comity.attestation.machines.deletions import EXCHANGE
 from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
+    copy_record_id,
     has_results,
     recipients_waited_for,
     release,
-    released,
 )
 from comity.attestation.policy.releases import checks_versions
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
@@ -93,7 +93,7 @@ def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseA
     request = cleared.request
     (requested,), receiver = request.versions, request.receiver
     ((core, version),) = sharing(*requested, receiver)
-    record = released(core.holdings, version, receiver)
+    record = copy_record_id(core.holdings, version, receiver)
     if not copying:
         return ReleaseAnswer(True, record=record.hex() if record else "")
     _note_waiting(request)
@@ -116,7 +116,7 @@ def _refuse_copy(
     """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted."""
     ((core, version),) = request.versions
     records = [
-        released(coalition.holdings, twin, request.receiver)
+        copy_record_id(coalition.holdings, twin, request.receiver)
         for coalition, twin in sharing(core, version, request.receiver)
     ]
     if copying:
@@ -143,7 +143,7 @@ def _note_waiting(request: Request[Literal["copy"]]) -> None:
                 coalition.publish([waits], (), durable=True)
 
 
-def all_kept(core: CoalitionCore) -> Iterator[list[KeptResults] | None]:
+def all_results_to_keep(core: CoalitionCore) -> Iterator[list[KeptResults] | None]:
     """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
     partitions: list[KeptResults] = []
     heads = ((coalition, head) for coalition in core.coalitions.present() for head in own_slots(coalition))

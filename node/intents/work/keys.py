@@ -19,7 +19,7 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.records_for_ask import authorities, within
+from comity.attestation.machines.records_for_ask import authorities, records_within
 from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
 from comity.node.clearance.copy_status import reason_of
 from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of
@@ -324,7 +324,7 @@ def _key_requests(
     signers = (record.authority for record in decision if record.authority)
     chains = (record for signer in signers for record in authorities(holdings, signer))
     by_id = {record.id: record.record for record in (*chains, *decision)}
-    records = within(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
+    records = records_within(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
     signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
     encoded = tuple(record.encoded() for record in records)
     same_bytes = form.same_bytes_in is not None

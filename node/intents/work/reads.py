@@ -83,7 +83,7 @@ def _version_to_read(
             intents[coalition] = tracked.intent
     if intents:
         return _decided_on(intents, asset, form.partition)
-    newest = newest_heads(core.coalitions, asset, form.partition, read_in(core, form))
+    newest = newest_heads(core.coalitions, asset, form.partition, realm_of_read(core, form))
     if newest or sidecar_version is None:
         return newest
     for coalition in core.coalitions.present():
@@ -207,7 +207,7 @@ def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
     return ReadAnswer(admitted=False, causes=[TermForm(code, dict(parameters))])
 
 
-def read_in(core: CoalitionCore, form: ReadForm) -> str:
+def realm_of_read(core: CoalitionCore, form: ReadForm) -> str:
     """The realm of a read that names no intent."""
     return form.realm or usual_realm(core)
 

@@ -69,7 +69,7 @@ def verification_of(
     )
 
 
-def checked_everywhere(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
+def record_check_everywhere(core: CoalitionCore, form: CheckForm, since: int | None = None) -> CheckAnswer:
     """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
     version_id = id_in_form(form.actuation, "actuation")
     core = core.coalitions.holder(version_id, core)

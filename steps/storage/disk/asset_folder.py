@@ -53,11 +53,11 @@ from comity.steps.storage.disk.file_system import (
     PRIVATE,
     SHARED,
     Modes,
+    copy_rights,
     flush_folder,
     replace,
     set_mode,
     take_group,
-    take_rights,
 )
 from comity.steps.storage.disk.large_files import (
     FILE_BYTES_MAX,
@@ -71,15 +71,15 @@ from comity.steps.storage.disk.large_files import (
 from comity.steps.storage.disk.locks import (
     LOCK_ENDING,
     WriterLock,
-    alone_in,
+    delete_staged,
+    folder_lock,
     is_left,
     lock_of,
     part_of,
     salt_of,
-    take_away,
 )
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
-from comity.steps.storage.generations import Generation, generation_of, made_in, number_after
+from comity.steps.storage.generations import Generation, actuation_in, generation_of, number_after
 from comity.steps.storage.port import FileError, disk_errors
 from comity.steps.tables.open_file import OpenFile
 
@@ -181,7 +181,7 @@ class AssetFolder:
                     os.fsync(file.fileno())
                 if self.group:
                     set_mode(beside, GROUP.file)
-                take_rights(beside, path, self._least_rights)
+                copy_rights(beside, path, self._least_rights)
                 replace(beside, path)
             except BaseException:
                 beside.unlink(missing_ok=True)
@@ -217,7 +217,7 @@ class AssetFolder:
             except OSError:
                 # Each file system says so with another error. If the disk refuses, the copy fails as well.
                 self.write(target, copy_of(OpenFile(source)))
-                take_rights(target, source)
+                copy_rights(target, source)
 
     def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
@@ -325,7 +325,7 @@ class AssetFolder:
                 self.write(sidecar_of(path), with_salt(sidecar, salt))
         elif salt:
             self.write(salt_of(path), salt)
-            take_rights(salt_of(path), like or path, self._least_rights)
+            copy_rights(salt_of(path), like or path, self._least_rights)
         if not salt:
             salt_of(path).unlink(missing_ok=True)
 
@@ -355,12 +355,12 @@ class AssetFolder:
         if not path.exists():
             # Only the sidecar was written with the rights of a new file.
             take_group(sidecar_of(beside), path.parent)
-            take_rights(beside, sidecar_of(beside))
+            copy_rights(beside, sidecar_of(beside))
         for source, target in pair:
-            take_rights(source, path, self._least_rights)
+            copy_rights(source, path, self._least_rights)
             with contextlib.suppress(FileNotFoundError):
                 replace(source, target)
-        take_away(beside)
+        delete_staged(beside)
         flush_folder(path.parent)
 
     def _has_version(self, path: Path, sidecar: bytes) -> bool:
@@ -454,11 +454,11 @@ def _delete_leftovers(path: Path) -> None:
     for lock in _staged(path, LOCK_ENDING):
         beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
         with contextlib.suppress(OSError):
-            if not beside.exists() and is_over(beside, time.time(), lock):
-                take_away(beside)
+            if not beside.exists() and writer_has_ended(beside, time.time(), lock):
+                delete_staged(beside)
 
 
-def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
+def writer_has_ended(beside: Path, now: float, dated: Path | None = None) -> bool:
     """Whether the writer of a staged file has ended.
 
     If its lock does not tell, it has once `dated`, by default the staged file, is older than `LEFT_OVER_S`.
@@ -481,7 +481,7 @@ def _staged(path: Path, ending: str) -> list[Path]:
 @contextlib.contextmanager
 def _alone_at(path: Path) -> Generator[None]:
     """Lock the folder of a file, so that no other process moves versions in it."""
-    with disk_errors(f"{path} cannot be put in place"), alone_in(path.parent):
+    with disk_errors(f"{path} cannot be put in place"), folder_lock(path.parent):
         yield
 
 
@@ -624,7 +624,7 @@ def read_sidecar(path: Path) -> bytes | None:
 def actuation_beside(path: Path) -> Actuation | None:
     """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
     try:
-        record = made_in(read_sidecar(path) or b"")
+        record = actuation_in(read_sidecar(path) or b"")
     except FileError:
         return None
     return record[1] if record is not None else None

@@ -87,7 +87,7 @@ def set_mode(path: Path, mode: int) -> None:
             raise
 
 
-def take_rights(file: Path, like: Path, least: int = 0) -> None:
+def copy_rights(file: Path, like: Path, least: int = 0) -> None:
     """Give a file the owner, group, mode and access list of another, as far as this user and the file system can.
 
     If the group cannot be given, its rights are not given either. A link, and the file of a stranger, give no rights.

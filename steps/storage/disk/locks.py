@@ -1,6 +1,6 @@
 """Locks between processes. The system releases them when their process ends, however it ends.
 
-`alone_in` locks a folder: only the process that holds the lock may move versions in the folder.
+`folder_lock` locks a folder: only the process that holds the lock may move versions in the folder.
 
 `WriterLock` shows whether the process that writes something still runs:
 
@@ -38,7 +38,7 @@ _NAME_BYTES_MAX: Final = 256
 
 
 @contextlib.contextmanager
-def alone_in(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None]:
+def folder_lock(folder: Path, wait_max_s: float = ALONE_MAX_S) -> Generator[None]:
     """Lock a folder against all other processes and threads that use this lock, until the context ends.
 
     If the file system has no locks, the context begins at once.
@@ -141,7 +141,7 @@ def _machine() -> bytes:
     return os.uname().nodename.encode()
 
 
-def take_away(staged: Path) -> None:
+def delete_staged(staged: Path) -> None:
     """Delete a staged file, and the files that its writer has put next to it."""
     for path in (staged, part_of(staged), salt_of(staged), lock_of(staged)):
         path.unlink(missing_ok=True)

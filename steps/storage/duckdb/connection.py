@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
+from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, copy_rights, set_mode
 from comity.steps.storage.duckdb.attaching import connect
 from comity.steps.storage.port import FileError, disk_errors
 
@@ -174,16 +174,16 @@ def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connecti
     with disk_errors(f"{path} cannot be made private"):
         if log.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
-            take_rights(log, path)
+            copy_rights(log, path)
         connection = connect(duckdb, path, catalog_of(path), _SETTINGS, writes=writes)
         if writes:
             if is_new:
                 set_mode(path, modes.file)
             elif modes is GROUP:
-                take_rights(path, path, least=GROUP.file)
+                copy_rights(path, path, least=GROUP.file)
             # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
             log.touch(PRIVATE.file)
-            take_rights(log, path)
+            copy_rights(log, path)
     return connection
 
 

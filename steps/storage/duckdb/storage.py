@@ -37,9 +37,9 @@ from comity.steps.storage.duckdb.versions import (
     VERSIONS_SCHEMA,
     Version,
     rows_of,
-    shown_as,
     table_of,
     versions_of,
+    view_of,
 )
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.port import (
@@ -177,7 +177,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return replace(self, path=path, versions=0, group=False, ahead=None)
 
     def dataset(self, slot: Slot) -> DatasetForm | None:
-        view = shown_as(slot.path)
+        view = view_of(slot.path)
         return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
 
     def expecting(self, slots: Sequence[Slot]) -> DuckDBStorage:
@@ -231,7 +231,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
         from comity.steps.permits.restriction import nested_columns, restricted
-        from comity.steps.tables.batches import Batches, begun, whole
+        from comity.steps.tables.batches import Batches, first_batches, whole
 
         path = Path(written.path)
         if not path.exists():
@@ -242,7 +242,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             require_whole_in_arrow(relation)
             table = StoredTable(connection, source)
             schema, rows = table.schema, table.tables()
-            first, rest = begun(rows)
+            first, rest = first_batches(rows)
             if rest is None or path.resolve() == self.path.resolve():
                 cells = whole(Batches(schema, chain(first, rows)))
             else:
@@ -445,7 +445,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def _require_catalog(self, slot: Slot) -> None:
         """Refuse a database file with the name of the asset's schema, or of Comity's. DuckDB would confuse them."""
-        schema, catalog = shown_as(slot.path).schema, catalog_of(self.path)
+        schema, catalog = view_of(slot.path).schema, catalog_of(self.path)
         for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
                 raise ConfigError(

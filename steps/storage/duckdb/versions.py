@@ -104,7 +104,7 @@ class AssetView:
         return self.schema.casefold(), self.name.casefold()
 
 
-def shown_as(path: Sequence[str]) -> AssetView:
+def view_of(path: Sequence[str]) -> AssetView:
     """The schema and name of an asset's view. Two assets have different names, perhaps only in upper and lower case.
 
     Raises:
@@ -222,7 +222,7 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, e
     Raises:
         ConfigError: another asset has that name, or a table or view that Comity did not make.
     """
-    shown = shown_as(slot.path)
+    shown = view_of(slot.path)
     promoted: dict[str, bool] = {}
     if exist or are_here(connection):
         rows = asked(
@@ -233,7 +233,7 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, e
         )
         promoted = {str(asset): bool(is_promoted) for asset, is_promoted in rows}
     for other in sorted(promoted.keys() - {slot.name}):
-        if shown_as(other.split("/")).folded == shown.folded:
+        if view_of(other.split("/")).folded == shown.folded:
             raise ConfigError(
                 f"{slot.name} and {other} cannot be kept in one database: DuckDB does not tell their names apart;"
                 " give one of them another key, or a database of its own"
@@ -384,7 +384,7 @@ def sweep(connection: Connection, slot: Slot, name: str, staged_before_ms: int) 
 
 def show(connection: Connection, slot: Slot) -> None:
     """Make the view of an asset again."""
-    shown = shown_as(slot.path)
+    shown = view_of(slot.path)
     if _is_taken(connection, shown, by_views=False):
         # Somebody has made a table with this name since the version was staged. The version still counts for all
         # readers except users of the view. The next write reports the conflict.

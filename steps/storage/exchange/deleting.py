@@ -14,7 +14,7 @@ from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
 from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
 from comity.steps.storage.exchange.shared_locations import SharedLocations
-from comity.steps.storage.generations import made_in
+from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.port import FileError, disk_errors
 
 
@@ -80,7 +80,7 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
 
 def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:
     """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
-    record = made_in(exchange.sidecar(name) or b"")
+    record = actuation_in(exchange.sidecar(name) or b"")
     slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
     current = next((copy for copy in old if (copy.asset, copy.partition, copy.generation) == slot), None)
     if isinstance(exchange, BucketExchange):

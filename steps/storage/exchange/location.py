@@ -33,7 +33,7 @@ from comity.steps.storage.disk.asset_folder import (
 )
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_of, under_salt
-from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
 from comity.steps.storage.port import FileError, disk_errors
@@ -117,13 +117,13 @@ def copying_alone(own: Path) -> Generator[None]:
     turn = own.parent / NEXT_FOLDER
     with disk_errors(f"{own} cannot be copied"):
         turn.mkdir(PRIVATE.folder, exist_ok=True)
-        with alone_in(turn):
+        with folder_lock(turn):
             yield
 
 
 def _large_content(own: Path, sidecar: bytes) -> WriteContent | None:
     """Writes a copy of the large file in a place; None if another version is there."""
-    with alone_in(own.parent):
+    with folder_lock(own.parent):
         return copy_of(OpenFile(own)) if read_sidecar(own) == sidecar else None
 
 

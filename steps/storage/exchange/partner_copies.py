@@ -46,7 +46,7 @@ from comity.steps.storage.disk.asset_folder import (
     version_with,
 )
 from comity.steps.storage.disk.large_files import WriteContent
-from comity.steps.storage.disk.locks import take_away
+from comity.steps.storage.disk.locks import delete_staged
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
@@ -223,7 +223,7 @@ class PartnerCopies:
                 self._folder().keep_result(self.own, digest)
             for digest in before.difference(answer.kept):
                 with contextlib.suppress(OSError):
-                    take_away(results_folder(self.own) / digest)
+                    delete_staged(results_folder(self.own) / digest)
         if answer.allowed:
             return decoded_sidecar(answer.sidecar), ()
         return b"", answer.causes or [TermForm("copy_undecided", {"member": member})]

@@ -18,7 +18,7 @@ from comity.steps.storage.disk.asset_folder import (
     unfinished,
 )
 from comity.steps.storage.disk.file_system import flush_folder
-from comity.steps.storage.disk.locks import alone_in, salt_of
+from comity.steps.storage.disk.locks import folder_lock, salt_of
 from comity.steps.storage.port import FileError
 
 Key = tuple[str, str, int]
@@ -63,7 +63,7 @@ class OldFiles:
 
     def _unlink(self, path: Path, file: Path) -> bool:
         """Delete one file, unless a writer has put another version at `path` since the list was made."""
-        with alone_in(path.parent if _is_in_place(path) else path.parent.parent):
+        with folder_lock(path.parent if _is_in_place(path) else path.parent.parent):
             is_same = path in self.results or _key_at(path) == key_of(self.version)
             if not is_same or not file.is_file():
                 return False

@@ -35,11 +35,11 @@ from comity.steps.storage.disk.asset_folder import (
     unfinished,
 )
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, ReadFile
-from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed_in, sealing
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.shared_locations import location
-from comity.steps.storage.generations import made_in
+from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.port import FileError
 
 _BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
@@ -92,7 +92,7 @@ class Sealer:
         """A version among some of one partition that a policy seals; None if there is none."""
         bodies: dict[str, Actuation] = {}
         for sidecar in sidecars:
-            if record := made_in(sidecar):
+            if record := actuation_in(sidecar):
                 bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
         own = [version for version, body in bodies.items() if body.asset.startswith(f"{self.member}/")]
         known = self.client.sealed_versions(own)
@@ -104,7 +104,7 @@ class Sealer:
         sidecars = [read_sidecar(file) or b"" for file in (path, *kept_versions(path))]
         if (actuation := self._to_seal(str(path), sidecars, is_clear=_is_clear(path))) is None:
             return
-        with alone_in(path.parent):
+        with folder_lock(path.parent):
             recorded = actuation_beside(path)
             results = results_folder(path).glob("[0-9a-f]" * 64)
             for file in (path, *kept_versions(path), *results, *unfinished(path)):
@@ -216,7 +216,7 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: OnProgress) 
     paths = [path for path in files_below(_folder(place)) if not path.name.endswith((".part", ".partial"))]
     for number, path in enumerate(paths):
         on_progress("unsealing", number, len(paths))
-        with _noting_problems(done), alone_in(path.parent):
+        with _noting_problems(done), folder_lock(path.parent):
             before = path.lstat()
             if (file := sealed_at(path)) is None:
                 continue

@@ -25,12 +25,12 @@ from comity.steps.storage.disk.asset_folder import (
     NEXT_MAX,
     AssetFolder,
     holds,
-    is_over,
     read_file,
     read_own,
     read_sidecar,
     read_whole,
     unfinished,
+    writer_has_ended,
 )
 from comity.steps.storage.disk.large_files import (
     HashingWriter,
@@ -41,7 +41,7 @@ from comity.steps.storage.disk.large_files import (
     opened_large,
 )
 from comity.steps.storage.disk.local_paths import require_room
-from comity.steps.storage.disk.locks import WriterLock, take_away
+from comity.steps.storage.disk.locks import WriterLock, delete_staged
 from comity.steps.storage.disk.sealed_files import (
     Plaintext,
     SealedFile,
@@ -49,7 +49,7 @@ from comity.steps.storage.disk.sealed_files import (
     require_sealable,
     sealing,
 )
-from comity.steps.storage.generations import made_in
+from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.port import (
     NO_KEY,
     TOGETHER_BYTES,
@@ -330,7 +330,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
     ) -> MeasuredVersion:
-        from comity.steps.tables.arrow import check_names, described
+        from comity.steps.tables.arrow import check_names, csv_summary
         from comity.steps.tables.parquet_batches import ParquetTable
 
         staged.require_unchanged()
@@ -338,14 +338,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
-            header = described(data, ()).names if permitted.obligations else ()
+            header = csv_summary(data, ()).names if permitted.obligations else ()
             wanted = {
                 *(name for obliged in groups_for(header, permitted) for name in obliged.columns),
                 *replaced_names(header, permitted),
                 *declared.belongs,
                 declared.subject,
             }
-            texts = described(data, wanted, adopted=adopted)
+            texts = csv_summary(data, wanted, adopted=adopted)
             result = Result(texts.names, lambda some: [texts.some.select(some)])
             schema, rows = None, texts.rows
         else:
@@ -377,7 +377,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return (current is not None and current.digest == digest) or self.place.put_back(path, digest)
 
     def discard(self, staged: StagedFile) -> None:
-        take_away(staged.beside)
+        delete_staged(staged.beside)
         staged.lock.release()
 
     def leave(self, staged: StagedFile) -> None:
@@ -402,7 +402,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def unfinished(self, slot: Slot) -> Iterator[StoredVersion[FormattedFile]]:
         for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
             # Check this before the node is asked: a running writer may get its record only after the answer.
-            is_left = is_over(beside, time.time())
+            is_left = writer_has_ended(beside, time.time())
             file = self._read(beside)
             if file is not None:
                 yield FormattedFile(file, self.form, is_left).found(str(beside), b"")
@@ -421,7 +421,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def _only_equals(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
-        record, seal = made_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
+        record, seal = actuation_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
         if record is None or seal == record[1].seal:
             return False
         there = read_own(self.path(slot))
@@ -432,7 +432,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         del slot
         if staged.content.is_left:
             with contextlib.suppress(OSError):
-                take_away(staged.content.file.path)
+                delete_staged(staged.content.file.path)
 
 
 def written_cells(file: OpenFile | bytes, form: Format) -> Any:

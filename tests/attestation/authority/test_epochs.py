@@ -15,17 +15,17 @@ from comity.attestation.authority.epochs import (
     commits_of,
     epoch_problem,
     faults_tolerated,
-    found,
     quorum_of,
     signatures_missing,
-    succeed,
+    verify_genesis,
+    verify_successor,
 )
 from comity.attestation.authority.signing import add_signature, key_id
 from comity.protocol.bodies.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, seal_header
+from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, encode_header
 from specimens import SALT, T0, Pen, digest, key, specimens
 
 A, B, C, D = "a.example", "b.example", "c.example", "d.example"
@@ -76,11 +76,11 @@ def after(current: EpochState, body: Epoch, *signers: str, **header: Any) -> Sig
 
 def refused(record: SignedRecord, reason: str, current: EpochState | None = None) -> None:
     with pytest.raises(VerificationError) as caught:
-        succeed(current, record) if current is not None else found(record)
+        verify_successor(current, record) if current is not None else verify_genesis(record)
     assert caught.value.reason == reason
 
 
-FIRST = found(genesis(A, B, C))
+FIRST = verify_genesis(genesis(A, B, C))
 
 # Counting
 
@@ -111,7 +111,7 @@ def test_quorums_by_number() -> None:
 )
 def test_a_stricter_quorum_tolerates_fewer_absentees(n: int, quorum: int, counted: int, faults: int) -> None:
     names = [f"m{i}.example" for i in range(n)]
-    state = found(signed(body_of(*map(member, names), quorum=quorum), *names, author=names[0]))
+    state = verify_genesis(signed(body_of(*map(member, names), quorum=quorum), *names, author=names[0]))
     assert (state.quorum, state.faults) == (counted, faults)
 
 
@@ -124,13 +124,13 @@ def test_a_quorum_below_two_thirds_or_above_all_is_refused(quorum: int) -> None:
 
 
 def test_a_genesis_is_signed_by_all() -> None:
-    state = found(genesis(A, B, C))
+    state = verify_genesis(genesis(A, B, C))
     assert state.coalition == state.id
     assert (state.number, state.quorum, state.faults) == (0, 3, 0)
     assert list(state.members) == [A, B, C]
     assert not state.is_solo
-    assert found(genesis(A)).is_solo
-    assert found(specimens()["epoch"]).quorum == 2
+    assert verify_genesis(genesis(A)).is_solo
+    assert verify_genesis(specimens()["epoch"]).quorum == 2
 
 
 @pytest.mark.parametrize("missing", [A, B, C])
@@ -139,7 +139,7 @@ def test_a_missing_signature_is_named(missing: str) -> None:
     record = signed(body_of(member(A), member(B), member(C)), *signers, author=signers[0])
     refused(record, "epoch_unsigned")
     with pytest.raises(VerificationError, match=missing):
-        found(record)
+        verify_genesis(record)
     assert signatures_missing(record, (member(A), member(B), member(C))) == (missing,)
 
 
@@ -158,8 +158,8 @@ def test_a_forged_signature_is_refused() -> None:
 def test_a_signature_that_nobody_needs_is_refused() -> None:
     """Else two copies of one certificate would differ in a byte that nothing checks."""
     two_keys = body_of(member(A, A, "a2"), member(B))
-    assert found(signed(two_keys, A, B)).number == 0
-    assert found(signed(two_keys, "a2", B, pen="a2")).number == 0
+    assert verify_genesis(signed(two_keys, A, B)).number == 0
+    assert verify_genesis(signed(two_keys, "a2", B, pen="a2")).number == 0
     refused(signed(two_keys, A, "a2", B), "epoch_wrong")
 
 
@@ -195,7 +195,7 @@ def test_the_body_is_the_one_that_was_signed() -> None:
     with pytest.raises(DecodeError):
         assemble(record.header_bytes, other, record.signatures)
     swapped = msgspec.structs.replace(record.header, body=body_reference(other))
-    refused(assemble(seal_header(swapped), other, record.signatures), "signature_wrong")
+    refused(assemble(encode_header(swapped), other, record.signatures), "signature_wrong")
 
 
 # What may not stand
@@ -219,7 +219,7 @@ def test_a_namespace_has_one_writer() -> None:
 
 
 def test_a_writer_is_found_by_the_namespace_and_not_by_the_name() -> None:
-    state = found(signed(body_of(member(A, namespaces=("x.example", "y.example")), member(B)), A, B))
+    state = verify_genesis(signed(body_of(member(A, namespaces=("x.example", "y.example")), member(B)), A, B))
     assert state.writer_of("x.example/released") == state.writer_of("y.example/a/b") == A
     assert state.writer_of(f"{B}/released") == B
     assert state.writer_of(f"{A}/released") is None
@@ -247,14 +247,14 @@ def test_a_key_is_of_a_suite_that_the_epoch_accepts() -> None:
 def test_what_this_version_does_not_decide_by_is_refused() -> None:
     refused(genesis(A, B, council=(A,)), "epoch_wrong")
     refused(genesis(A, B, publishers=("stranger.example",)), "epoch_wrong")
-    assert found(genesis(A, B, publishers=(A, B))).body.publishers == (A, B)
+    assert verify_genesis(genesis(A, B, publishers=(A, B))).body.publishers == (A, B)
 
 
 def test_too_many_members_are_no_epoch() -> None:
     names = [f"m{i:02}.example" for i in range(MEMBERS_MAX + 1)]
     record = signed(body_of(*map(member, names)), *names, author=names[0])
     with pytest.raises(DecodeError, match="not a Epoch"):
-        found(record)
+        verify_genesis(record)
 
 
 # Successors
@@ -262,7 +262,7 @@ def test_too_many_members_are_no_epoch() -> None:
 
 def test_a_successor_is_signed_by_all_old_and_all_new_members() -> None:
     body = body_of(member(A), member(B), member(D))
-    state = succeed(FIRST, after(FIRST, body, A, B, C, D))
+    state = verify_successor(FIRST, after(FIRST, body, A, B, C, D))
     assert (state.number, state.coalition) == (1, FIRST.id)
     assert list(state.members) == [A, B, D]
     for missing in (A, B, C, D):
@@ -272,19 +272,21 @@ def test_a_successor_is_signed_by_all_old_and_all_new_members() -> None:
 
 def test_who_leaves_may_write_the_epoch_without_it() -> None:
     body = body_of(member(A), member(B))
-    assert list(succeed(FIRST, after(FIRST, body, A, B, C, author=C)).members) == [A, B]
+    assert list(verify_successor(FIRST, after(FIRST, body, A, B, C, author=C)).members) == [A, B]
 
 
 def test_a_member_changes_its_key_with_the_old_and_the_new() -> None:
     body = body_of(member(A, "a2"), member(B), member(C))
-    assert succeed(FIRST, after(FIRST, body, A, "a2", B, C)).organization_keys(A) == {key("a2").key_id}
+    assert verify_successor(FIRST, after(FIRST, body, A, "a2", B, C)).organization_keys(A) == {
+        key("a2").key_id
+    }
     refused(after(FIRST, body, "a2", B, C, pen="a2"), "epoch_unsigned", FIRST)
     refused(after(FIRST, body, A, B, C), "epoch_unsigned", FIRST)
 
 
 def test_a_successor_names_its_predecessor() -> None:
     body = body_of(member(A), member(B), member(C))
-    assert succeed(FIRST, after(FIRST, body, A, B, C)).number == 1
+    assert verify_successor(FIRST, after(FIRST, body, A, B, C)).number == 1
     wrong: dict[str, dict[str, Any]] = {
         "epoch_foreign": {"coalition": digest("another")},
         "epoch_wrong": {"number": 2},
@@ -309,12 +311,12 @@ def test_no_ballot_succeeds_an_epoch_without_keys_for_ballots() -> None:
 def test_time_does_not_run_backwards() -> None:
     members = (member(A), member(B), member(C))
     refused(after(FIRST, body_of(*members, started=T0 - 1), A, B, C), "epoch_wrong", FIRST)
-    assert succeed(FIRST, after(FIRST, body_of(*members, started=T0), A, B, C)).number == 1
+    assert verify_successor(FIRST, after(FIRST, body_of(*members, started=T0), A, B, C)).number == 1
 
 
 def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
     """D consented to epoch 1 of this chain, and to nothing that follows another genesis."""
-    other = found(genesis(A, B, C, coalition_name="other"))
+    other = verify_genesis(genesis(A, B, C, coalition_name="other"))
     body = body_of(member(A), member(B), member(C), member(D))
     there, here = after(other, body, A, B, C, D), after(FIRST, body, A, B, C)
     stolen = next(s for s in there.signatures if s.key == key(D).key_id)
@@ -324,7 +326,7 @@ def test_a_signature_of_a_newcomer_cannot_be_taken_from_elsewhere() -> None:
 
 def test_a_chain_is_read_from_its_genesis() -> None:
     second = after(FIRST, body_of(member(A), member(B), member(C)), A, B, C)
-    third = after(succeed(FIRST, second), body_of(member(A), member(B)), A, B, C)
+    third = after(verify_successor(FIRST, second), body_of(member(A), member(B)), A, B, C)
     records = (genesis(A, B, C), second, third)
     assert [state.number for state in chain(records)] == [0, 1, 2]
     for wrong in (records[1:], records[::2], records[:2] + records[1:], ()):
@@ -363,7 +365,7 @@ def with_ballots(*members: Member, **changes: Any) -> Epoch:
 
 
 FOUR = (A, B, C, D)
-BALLOTING = found(signed(with_ballots(*map(member, FOUR)), *FOUR))
+BALLOTING = verify_genesis(signed(with_ballots(*map(member, FOUR)), *FOUR))
 
 
 def commits(record: SignedRecord, *members: str, ballot: int = 7, **changes: Any) -> tuple[SignedRecord, ...]:
@@ -397,11 +399,11 @@ def test_each_member_has_a_key_of_its_own_for_ballots(changes: dict[str, Any]) -
 
 def test_a_ballot_needs_a_quorum_of_signatures_and_of_commits() -> None:
     record = next_one(A, B, C)
-    state = succeed(BALLOTING, record, commits(record, *FOUR))
+    state = verify_successor(BALLOTING, record, commits(record, *FOUR))
     assert [commit.header.member for commit in state.commits] == [A, B, C]
     for too_few in ((), commits(record, A, B), (*commits(record, A, B), *commits(record, A, name="again"))):
         with pytest.raises(VerificationError) as caught:
-            succeed(BALLOTING, record, too_few)
+            verify_successor(BALLOTING, record, too_few)
         assert caught.value.reason == "epoch_uncommitted"
     refused(next_one(A, B), "epoch_unsigned", BALLOTING)
 
@@ -439,9 +441,9 @@ def test_a_newcomer_and_a_member_that_changes_sign_for_themselves() -> None:
     for members, signer in (((*kept, member(D), new), "e.example"), ((*kept, changed), "d2")):
         refused(next_one(A, B, C, members=members), "epoch_unsigned", BALLOTING)
         record = next_one(A, B, C, signer, members=members)
-        assert succeed(BALLOTING, record, commits(record, A, B, C)).number == 1
+        assert verify_successor(BALLOTING, record, commits(record, A, B, C)).number == 1
     without = next_one(A, B, C, members=kept)
-    assert list(succeed(BALLOTING, without, commits(without, A, B, C)).members) == [A, B, C]
+    assert list(verify_successor(BALLOTING, without, commits(without, A, B, C)).members) == [A, B, C]
 
 
 def test_an_epoch_has_one_way_on() -> None:
@@ -449,12 +451,12 @@ def test_an_epoch_has_one_way_on() -> None:
     unanimous = after(BALLOTING, with_ballots(*map(member, FOUR)), *FOUR)
     refused(unanimous, "epoch_wrong", BALLOTING)
     with pytest.raises(VerificationError):
-        succeed(BALLOTING, unanimous, commits(unanimous, *FOUR))
+        verify_successor(BALLOTING, unanimous, commits(unanimous, *FOUR))
 
 
 def test_a_chain_is_read_with_the_commits_of_all_its_epochs() -> None:
     first = next_one(A, B, C)
-    state = succeed(BALLOTING, first, commits(first, A, B, C))
+    state = verify_successor(BALLOTING, first, commits(first, A, B, C))
     second = after(state, with_ballots(*map(member, FOUR), certificate="ballot"), B, C, D, author=B)
     said = (*commits(second, B, C, D, previous=state.id), *commits(first, A, B, C))
     records = (BALLOTING.verified.record, first, second)

@@ -17,7 +17,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, assemble, seal_header
+from comity.protocol.writing.envelope import SignedRecord, assemble, encode_header
 from comity.protocol.writing.identifiers import sha256
 from comity.protocol.writing.kinds import KINDS
 from specimens import NORTH, RULES, SALT, SOUTH, T0, YEAR, Pen, certificate, key, specimens
@@ -131,7 +131,7 @@ def test_a_signature_over_something_else_is_refused(part: str) -> None:
     elif part == "suite":
         signature = type(signature)(signature.key, "ed25519ph", signature.value)
     else:
-        header_bytes = seal_header(msgspec.structs.replace(vote.header, at=vote.header.at + 1))
+        header_bytes = encode_header(msgspec.structs.replace(vote.header, at=vote.header.at + 1))
     refused(assemble(header_bytes, vote.body_bytes, (signature,)), "signature_wrong")
 
 

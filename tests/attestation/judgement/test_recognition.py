@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement.recognition import accepted
+from comity.attestation.judgement.recognition import accept_voucher
 from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.node.messages.terms import cause_form
@@ -227,7 +227,9 @@ def test_a_voucher_that_has_ended_or_that_another_member_has_copied_does_not_cou
     copy, end = rewritten(story, voucher, by=BOARD), decode_body(voucher).not_after
     held = story.border.upper[INSTITUTE].holdings
     tried = ((voucher, end - 1), (voucher, end), (copy, end - 1))
-    counts = [accepted(held.get(each.id), held.governance(), held.get, t) is not None for each, t in tried]
+    counts = [
+        accept_voucher(held.get(each.id), held.governance(), held.get, t) is not None for each, t in tried
+    ]
     assert counts == [True, False, False]
 
 

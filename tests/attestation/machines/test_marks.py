@@ -11,7 +11,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED
 from comity.attestation.machines import invalidation
-from comity.attestation.machines.invalidation import Soundness, VersionFindings, against, take_back
+from comity.attestation.machines.invalidation import Soundness, VersionFindings, take_back, version_findings
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.writing.envelope import SignedRecord
@@ -215,7 +215,7 @@ def test_a_node_hears_a_report_again_when_its_suspension_is_over_as_voters_do() 
     world.tell(said, institute.suspend(said.id, START))
     version = institute.holdings.get(made.id)
     assert version is not None
-    before, after = (against(institute.holdings, version, now) for now in (START - 1, START))
+    before, after = (version_findings(institute.holdings, version, now) for now in (START - 1, START))
     assert before == VersionFindings()
     assert after == VersionFindings(frozenset({"verification_failed"}))
     assert "verification_failed" in codes(asked(world, made.id))

@@ -18,7 +18,7 @@ from dagster._core.storage.upath_io_manager import UPathIOManager
 
 from comity.dagster_bridge.dagster_facts import instance
 from comity.dagster_bridge.dagster_facts import internals as dagster_internals
-from comity.dagster_bridge.dagster_facts.internals import current_step, values_in
+from comity.dagster_bridge.dagster_facts.internals import current_step, pickling_manager
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster, importing
 from comity.node.client.local_node import DEV_VARIABLE
 from comity.protocol.errors import ConfigError
@@ -290,8 +290,8 @@ def test_every_context_reports_events_through_one_method(monkeypatch: pytest.Mon
 def test_values_between_ops_go_through_the_io_manager_that_dagster_makes_for_files(tmp_path: Path) -> None:
     with dg.build_init_resource_context() as context:
         public = dg.FilesystemIOManager(base_dir=str(tmp_path)).create_io_manager(context)
-    assert vars(values_in(tmp_path)) == vars(public)
-    assert type(values_in(tmp_path)) is type(public)
+    assert vars(pickling_manager(tmp_path)) == vars(public)
+    assert type(pickling_manager(tmp_path)) is type(public)
 
 
 def test_dagster_dev_says_that_somebody_develops() -> None:

@@ -23,7 +23,7 @@ from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import trusted_by_workers
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access import governed_assets
 from comity_process import PIPE, ComityProcess
@@ -50,7 +50,9 @@ def node(place: Path) -> Any:
     try:
         node.ready()
         wish = CredentialOptions("node/n1", "automation", ("data-steward",), node_key=True, assets=("**",))
-        NodeClient.of_home(home.path, "operator").submit_record(issued(hand_of(home), wish)[0].encoded())
+        NodeClient.of_home(home.path, "operator").submit_record(
+            sign_credential(hand_of(home), wish)[0].encoded()
+        )
         yield node
     finally:
         node.kill()

@@ -17,7 +17,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.failures import WriteRefused
 from comity.node.api.app import application
 from comity.node.client import NodeClient
-from comity.node.client.node_errors import problem_of
+from comity.node.client.node_errors import error_of_answer
 from comity.node.client.problems import Problem
 from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -100,7 +100,7 @@ async def test_only_a_node_that_knows_no_releases_gives_leave_by_a_404(tmp_path:
 
     class Node(NodeClient):
         def _post(self, *_: Any, **__: Any) -> Any:
-            raise problem_of(404, answers[who])
+            raise error_of_answer(404, answers[who])
 
     own = tmp_path / "own" / "table.parquet"
     AssetFolder(own.parent, shared=False).write(own, b"rows")

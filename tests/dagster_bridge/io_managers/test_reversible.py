@@ -19,7 +19,7 @@ from comity.node.client import ContextForm, OutputForm
 from comity.node.coalition.governance_files import RULES_TEMPLATE
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import approval
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import decode_record
 from dagster_runs import failure, materialized, run_beside
@@ -142,7 +142,7 @@ async def approved(house: RunningHouse, place: Path, intent: str) -> None:
         "officer/1", "person", officer, public=public, actions=("approve",), assets=("**",)
     )
     hand = hand_of(house.home)
-    credential, _ = issued(hand, wish)
+    credential, _ = sign_credential(hand, wish)
     await submit_record(house, credential)
     shown = await house.ask(lambda client: client.record(intent), "reader")
     holder = hand.holder(place / "own.pem", credential)

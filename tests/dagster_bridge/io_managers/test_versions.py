@@ -21,7 +21,7 @@ from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManage
 from comity.node.client import ActuationForm
 from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, sidecar_of, unfinished
 from comity.steps.storage.disk.file_system import make_private
-from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.exchange.location import FolderExchange, in_turn
 from comity.steps.storage.files.storage import FilesStorage
@@ -282,12 +282,12 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
 
 def test_a_process_that_is_alone_in_a_folder_is_waited_for_so_long_at_most(tmp_path: Path) -> None:
     with (
-        alone_in(tmp_path),
+        folder_lock(tmp_path),
         pytest.raises(TimeoutError, match="busy in its folder"),
-        alone_in(tmp_path, 0.01),
+        folder_lock(tmp_path, 0.01),
     ):
         raise AssertionError
-    with alone_in(tmp_path, 0.0):
+    with folder_lock(tmp_path, 0.0):
         pass
 
 

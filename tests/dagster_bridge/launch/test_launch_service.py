@@ -20,7 +20,7 @@ from comity.node.home.keystore import companion, create_key
 from comity.node.launching.dagster_webserver import TICKET_TAG
 from comity.node.launching.ticket_tags import ticket_in
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
 from dagster_service import Service, service
@@ -182,7 +182,7 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
 async def person(house: RunningHouse, wish: CredentialOptions) -> Any:
     path = house.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
-    credential, _ = issued(hand_of(house.home), dataclasses.replace(wish, public=companion(path)))
+    credential, _ = sign_credential(hand_of(house.home), dataclasses.replace(wish, public=companion(path)))
     await submit_record(house, credential)
     return hand_of(house.home).holder(path, credential)
 

@@ -15,7 +15,7 @@ from comity.node.client import (
     NotFoundError,
 )
 from comity.node.home.keystore import companion, create_key
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import now
 from comity.node.signing.publications import owner_policy_record
 from comity.protocol.bodies.execution import Observation
@@ -58,7 +58,7 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         changed = bytearray(credential.encoded())
         changed[200] ^= 1
         assert await refused(bytes(changed)) in ("record_unreadable", "record_refused")
-        foreign, _ = issued(
+        foreign, _ = sign_credential(
             hand_of(other[SOUTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
         )
         assert await refused(foreign.encoded()) == "record_refused"
@@ -67,7 +67,7 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         assert await refused(base64.b64decode(permit["record"])) == "kind_not_taken"
         path = house.home.path / "stranger.pem"
         create_key(path)
-        unpublished, _ = issued(
+        unpublished, _ = sign_credential(
             hand_of(house.home),
             CredentialOptions("operator/x", "person", ("agent",), public=companion(path), delegations=1),
         )

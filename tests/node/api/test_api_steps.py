@@ -21,7 +21,7 @@ from comity.node.client import (
     StartForm,
 )
 from comity.node.home.keystore import companion, create_key
-from comity.node.signing.credentials import CredentialOptions, issued, revoked
+from comity.node.signing.credentials import CredentialOptions, sign_credential, sign_revocation
 from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.writing.identifiers import sha256
@@ -104,7 +104,7 @@ async def test_the_newest_automation_credential_in_force_is_the_default(place: P
         assert shown["body"]["credential"] == newer.id.hex()
         hand = hand_of(house.home)
         await submit_record(
-            house, await trio.to_thread.run_sync(lambda: revoked(hand, newer.id.hex(), "key_lost"))
+            house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
         )
         intent = (await submit(house, step("plain/b"))).intent
         shown = await house.ask(lambda client: client.intent(intent), "reader")
@@ -200,7 +200,7 @@ async def approve_by_officer(officer: RunningHouse, author: RunningHouse, intent
         actions=("approve",),
         assets=("*/pooled",),
     )
-    credential, _ = issued(hand_of(officer.home), wish)
+    credential, _ = sign_credential(hand_of(officer.home), wish)
     await submit_record(officer, credential)
     shown = await officer.ask(lambda client: client.intent(intent), "reader")
     assert shown["standing"] == "seen"

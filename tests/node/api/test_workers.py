@@ -314,7 +314,7 @@ async def test_a_certificate_that_ends_is_renewed_without_a_restart(
 async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.api.worker_port.places", lambda: 4)
+    monkeypatch.setattr("comity.node.api.worker_port.connection_limit", lambda: 4)
     async with serving(place) as served:
         access = await served.issue("etl", "**")
         with ExitStack() as crowd:

@@ -14,7 +14,7 @@ from comity.attestation.machines.releasing import subject_of, version_agreement,
 from comity.node.client import ReleaseForm
 from comity.node.client.forms import SourcesForm
 from comity.node.home.keystore import create_key
-from comity.node.signing.credentials import CredentialOptions, issued, revocation_of
+from comity.node.signing.credentials import CredentialOptions, revocation_of, sign_credential
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Release
 from comity.protocol.deciding.code_reviews import OUTCOMES, parameters_of
@@ -34,7 +34,7 @@ async def holder(house, place: Path, kind: str, name: str):
     create_key(key := place / f"{name}.pem")
     public = place / f"{name}.pub.json"
     wish = CredentialOptions(f"{kind}/{name}", kind, (OFFICER,), public, actions=("approve",), assets=("**",))
-    record, _ = issued(hand_of(house.home), wish)
+    record, _ = sign_credential(hand_of(house.home), wish)
     await submit_record(house, record)
     return hand_of(house.home).holder(key, record)
 

@@ -22,7 +22,7 @@ from comity.node.cli.operating.node_status import _why_no_vote
 from comity.node.cli.terminal.commands import new_app, skip_unnamed
 from comity.node.home.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import whole_subject
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.body_decoding import decode_body
@@ -430,7 +430,7 @@ def test_an_encrypted_key_takes_its_passphrase_from_a_file(place: Path) -> None:
     key = place / "op.pem"
     comity("key", "new", key, "--encrypt", "--passphrase-file", secret)
     home = found(place, (NORTH,))[NORTH]
-    credential, _ = issued(
+    credential, _ = sign_credential(
         hand_of(home), CredentialOptions("operator/1", "person", ("agent",), public=companion(key))
     )
     (place / "c.bin").write_bytes(credential.encoded())

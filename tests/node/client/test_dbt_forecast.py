@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.sql_tracing.dbt_forecast import forecast, over_all_steps
+from comity.node.sql_tracing.dbt_forecast import forecast, transitive_sources
 from comity.node.sql_tracing.dbt_manifest import dbt_columns, dbt_keeps_rows
 
 STAGED = """
@@ -68,7 +68,7 @@ def test_sources_are_foreseen(code: str, sources: dict[str, str], dialect: str, 
     read = forecast(code, dialect)
     found = {
         name: "*" if "*" in each else " ".join(each)
-        for name, each in over_all_steps([dict(read.columns)]).items()
+        for name, each in transitive_sources([dict(read.columns)]).items()
     }
     assert (found, read.complete) == (sources, complete)
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from comity.node.home.keystore import companion, create_key
 from comity.node.launching import dagster_webserver as module
 from comity.node.launching.dagster_webserver import Launch, OrchestratorError, Place, Webserver
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import decode_record
 from command_line import comity
@@ -203,7 +203,7 @@ def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
         wish = CredentialOptions(
             "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
         )
-        credential.write_bytes(issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
+        credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
         words = ("launch", "study", "--select", "a", "--key", key, "--credential", credential)
         for state, status in (("QUEUED", 75), ("FAILURE", 1), ("SUCCESS", 0)):
             said["runOrError"]["status"] = state
@@ -231,7 +231,7 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
         wish = CredentialOptions(
             "agent/a1", "agent", ("agent",), assets=("partner_export",), public=companion(key)
         )
-        signed = issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded()
+        signed = sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded()
         (place / "me.credential").write_bytes(signed)
         monkeypatch.chdir(place)
         exec(program.replace("http://127.0.0.1:3000", web.url), {})  # noqa: S102  the page's own
@@ -317,7 +317,7 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
         wish = CredentialOptions(
             "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
         )
-        credential.write_bytes(issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
+        credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
         words = (
             "launch",
             "study",

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.coalition.connectivity import MemberConnectivity, meeting
+from comity.node.coalition.connectivity import MemberConnectivity, connectivity_of
 from comity.node.core.peers import PeerConnection
 from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination
@@ -39,7 +39,7 @@ ADDRESS = "/dns/node.example/tcp/4001"
 )
 def test_who_meets(members: str, dialable: str, earlier: str, apart: str, depends_on: str) -> None:
     pairs = tuple((one, other) for one, other in map(tuple, apart.split()))
-    assert meeting(set(members), set(dialable), set(earlier)) == MemberConnectivity(pairs, depends_on)
+    assert connectivity_of(set(members), set(dialable), set(earlier)) == MemberConnectivity(pairs, depends_on)
 
 
 @pytest.mark.slow

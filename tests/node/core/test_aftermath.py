@@ -20,7 +20,7 @@ from comity.node.core.outgoing import Wake
 from comity.node.intents.work import reads, starts, verifications
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.views import lineage as ancestry
-from comity.node.views.version_reports import said_of
+from comity.node.views.version_reports import reports_on
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, still, until
@@ -174,7 +174,7 @@ async def test_who_has_no_say_moves_nobody(autojump: object) -> None:
         await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
         assert head(north, A) == second != first
         assert marks(nodes[INSTITUTE], b) == []
-        rows = said_of(north.core, second)["said"]
+        rows = reports_on(north.core, second)["said"]
         assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
 
 
@@ -387,7 +387,7 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
         await let_pass(3)
         again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
         await north.service.call(lambda: verifications.verify_version(north.core, again))
-        await until(lambda: len(said_of(north.core, a)["said"]) == 3)
+        await until(lambda: len(reports_on(north.core, a)["said"]) == 3)
         await let_pass(3)
         assert marks_by(north, b) == [NORTH]
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.invalidation import MARKS_MAX, against
+from comity.attestation.machines.invalidation import MARKS_MAX, version_findings
 from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Actuation, Content, Metering, Observation
@@ -124,6 +124,6 @@ def test_a_version_whose_header_is_full_is_barred_and_ends_no_node() -> None:
     settle(core)
     verified = core.holdings.get(full.id)
     assert verified is not None
-    found = against(core.holdings, verified, core.clock.now())
+    found = version_findings(core.holdings, verified, core.clock.now())
     assert found is not None
     assert found.codes == {"verification_failed"}

@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.facts.approvers import CREDENTIALS_MAX, approvals_by, held_by
+from comity.node.facts.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.page import views as page_views
@@ -116,11 +116,11 @@ async def test_credentials_that_others_issue_for_a_key_hide_none_of_its_organiza
     async with running(world) as nodes:
         core = nodes[SOUTH].core
         core.admit([own, *(by_another(world, own, number) for number in range(CREDENTIALS_MAX + 1))])
-        found = [row["member"] for row in held_by(core, PUBLIC)]
+        found = [row["member"] for row in credential_rows(core, PUBLIC)]
         assert found == [SOUTH, *[NORTH] * CREDENTIALS_MAX]
         # Each is judged for everything that waits: of all others together there are no more.
         core.admit([by_another(world, own, member=INSTITUTE)])
-        issued = Counter(row["member"] for row in held_by(core, PUBLIC))
+        issued = Counter(row["member"] for row in credential_rows(core, PUBLIC))
         assert issued == {SOUTH: 1, INSTITUTE: 1, NORTH: CREDENTIALS_MAX - 1}
 
 

@@ -13,7 +13,13 @@ from comity.attestation.logs.tree import node_hash
 from comity.attestation.logs.witness import AddCheckpoint, parse_request
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.core.core import CoalitionCore
-from comity.node.core.cosigning import LOGS_MAX, answer_cosign, certificates, proofs_of_two_histories, seen
+from comity.node.core.cosigning import (
+    LOGS_MAX,
+    answer_cosign,
+    certificates,
+    cosigned_notes,
+    proofs_of_two_histories,
+)
 from comity.node.core.identity import Identity
 from comity.node.core.own_log import Reply
 from comity.node.core.witnessing import peer_reply
@@ -69,7 +75,7 @@ def test_a_witness_forgets_no_log_for_a_flood_of_others() -> None:
     cosigned = [show(witness, world, history("one", 1), anew=1 + each) for each in range(LOGS_MAX + 2)]
     assert sum(cosigned) == LOGS_MAX - 1
     assert not show(witness, world, history("two", 3))
-    assert any(note.startswith(C.encode()) for note in seen(witness))
+    assert any(note.startswith(C.encode()) for note in cosigned_notes(witness))
 
 
 def test_a_second_node_with_the_same_key_gets_no_second_history() -> None:
@@ -107,7 +113,7 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
         answer_cosign(witness, shown(world[A].node, origin, history(name, 3)), node_of(A)) for name in "ab"
     ]
     assert [(bool(each.line), len(each.held)) for each in answers] == [(True, 1), (False, 1)]
-    assert (seen(witness), answer_cosign(witness, CosignFrame(), node_of(C)).held) == ((), ())
+    assert (cosigned_notes(witness), answer_cosign(witness, CosignFrame(), node_of(C)).held) == ((), ())
     assert witness.holdings.every(Misbehaviour) == []
 
 

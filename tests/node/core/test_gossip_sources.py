@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from comity.gossip.gossip import GossipMessage
 from comity.node.core import gossiping
-from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, GossipTask, others
+from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, GossipTask, fallback_sources
 from comity.protocol.writing.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
@@ -28,19 +28,22 @@ def test_equal_arguments_give_equal_nodes(
     names: list[str], about: bytes, count: int, turn: int, random: Any
 ) -> None:
     names = names[:count]
-    asked = others("own", about, names, turn)
+    asked = fallback_sources("own", about, names, turn)
     assert len(asked) == min(OTHERS_MAX, len(names))
     assert set(asked) <= set(names)
     random.shuffle(names)
-    assert others("own", about, frozenset(names), turn) == asked
+    assert fallback_sources("own", about, frozenset(names), turn) == asked
 
 
 @pytest.mark.slow
 @given(NAMES, st.binary(max_size=64))
 def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about: bytes) -> None:
-    asked = [name for turn in range(4) for name in others("own", about, names, turn)]
+    asked = [name for turn in range(4) for name in fallback_sources("own", about, names, turn)]
     assert len(set(asked)) == len(asked) == len(names)
-    assert len({*others("own", about, names[:4], 0), *others("own", about, names[:4], 1)}) == 4
+    assert (
+        len({*fallback_sources("own", about, names[:4], 0), *fallback_sources("own", about, names[:4], 1)})
+        == 4
+    )
 
 
 @pytest.mark.slow
@@ -52,7 +55,7 @@ def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:
     together: Counter[frozenset[str]] = Counter()
     for own in names:
         for number in range(40):
-            chosen = others(own, b"%d %d" % (seed, number), names)
+            chosen = fallback_sources(own, b"%d %d" % (seed, number), names)
             asked.update(chosen)
             together[frozenset(chosen)] += 1
     share = len(names) * 40 * OTHERS_MAX / len(names)
@@ -124,7 +127,7 @@ async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
 ) -> None:
     head = ("author.example/made", "")
     asked: list[str] = []
-    chosen = others("a", b"author.example/made ", connected)
+    chosen = fallback_sources("a", b"author.example/made ", connected)
 
     class Heads(Asking):
         async def call(self, work: Callable[[], object]) -> object:

@@ -10,7 +10,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.gossip.transport import PEERS_MAX, check_peers
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
-from comity.node.core.peers import ends_of, former_of, peers_from
+from comity.node.core.peers import ended_peers, former_peers, peers_from
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.writing.envelope import SignedRecord
@@ -116,10 +116,10 @@ def test_a_node_whose_certificate_has_ended_may_bring_a_new_one() -> None:
     later = START + 2 * YEAR
     core.clock = ManualClock(later)
     assert {peer.name for peer in peers_from(core, {})} == {*HONEST, node}
-    assert ends_of(core).keys() == {*HONEST, node}
+    assert ended_peers(core).keys() == {*HONEST, node}
     renewed = certified(south, "n1", later, transport_key(SOUTH), not_after=later + YEAR)
     core.admit([renewed])
-    assert ends_of(core).keys() == HONEST
+    assert ended_peers(core).keys() == HONEST
     assert {peer.name for peer in peers_from(core, {}) if peer.in_force} == {node}
     core.admit([world[BOARD].revoke(world[BOARD].certificate.id)])
     assert {peer.name for peer in peers_from(core, {})} == {f"spiffe://{INSTITUTE}/node/n1", node}
@@ -133,7 +133,7 @@ def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has
     # It is not relayed, although its certificate lasts.
     assert {peer.name for peer in peers_from(core, {}) if not peer.in_force} == {node}
     core.clock = ManualClock(START + 2 * YEAR)
-    assert former_of(core) == {node}
+    assert former_peers(core) == {node}
     assert node in {peer.name for peer in peers_from(core, {})}
     core.admit([world[BOARD].revoke(world[BOARD].certificate.id)])
     assert node not in {peer.name for peer in peers_from(core, {})}

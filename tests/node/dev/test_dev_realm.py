@@ -31,7 +31,7 @@ def folder() -> Iterator[DevFolder]:
 @asynccontextmanager
 async def running(folder: DevFolder) -> AsyncGenerator[list[RunningHouse]]:
     """The coalition as the product founds it, its nodes in this process."""
-    await trio.to_thread.run_sync(dev_founding.found, folder)
+    await trio.to_thread.run_sync(dev_founding.found_members, folder)
     async with street() as here:
         houses = [await here.start(each.home) for each in folder.members]
         for house in houses:

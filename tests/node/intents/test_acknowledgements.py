@@ -11,7 +11,7 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines import acknowledgements as acknowledged_module
-from comity.attestation.machines.acknowledger import acknowledge, reach_of
+from comity.attestation.machines.acknowledger import acknowledge, acknowledging_members
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Selection
 from comity.node.facts import record_lookup, revocations
@@ -72,8 +72,12 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
         await nodes[SOUTH].stop()
         revocation = world[NORTH].revoke(automation(world, NORTH).id)
         await publish(nodes[NORTH], revocation)
-        await until(lambda: len(reach_of(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2)
-        reach = reach_of(nodes[NORTH].core.holdings, revocation.id, START)
+        await until(
+            lambda: (
+                len(acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
+            )
+        )
+        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
         assert (reach.acknowledged, reach.missing) == ((NORTH, INSTITUTE), (SOUTH, BOARD))
         assert (reach.quorum, reach.effective) == (3, False)
         # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
@@ -83,7 +87,7 @@ async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autoj
             await nursery.start(back.run)
             await until(lambda: effective(nodes[NORTH], revocation))
             nursery.cancel_scope.cancel()
-        reach = reach_of(nodes[NORTH].core.holdings, revocation.id, START)
+        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
         assert reach.missing == (BOARD,)
 
 
@@ -227,13 +231,15 @@ async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump: ob
         revocation = world[NORTH].revoke(automation(world, NORTH).id)
         await publish(nodes[NORTH], revocation)
         await until(lambda: effective(nodes[NORTH], revocation))
-        reach = reach_of(nodes[NORTH].core.holdings, revocation.id, START)
+        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
         # The second node may vote, and has said nothing.
         assert reach.missing == (SOUTH,)
         author = world[SOUTH].node_author("n2", second)
         body = Acknowledgement(salt=NO_SALT)
         await publish(nodes[SOUTH], author.write("acknowledgement", body, START, subject=(revocation.id,)))
-        await until(lambda: reach_of(nodes[NORTH].core.holdings, revocation.id, START).missing == ())
+        await until(
+            lambda: acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).missing == ()
+        )
 
 
 async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump: object) -> None:

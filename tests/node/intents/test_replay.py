@@ -29,7 +29,7 @@ from comity.node.client.forms import ContextForm
 from comity.node.client.launch_forms import continuation_of
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.writing.identifiers import sha256
@@ -245,7 +245,7 @@ async def test_another_runs_lineage_beside_these_bytes(place: Path) -> None:
 async def with_person(north: RunningHouse, wish: CredentialOptions) -> Author:
     path = north.home.path / f"{wish.subject.rpartition('/')[2]}.pem"
     create_key(path)
-    credential, _ = issued(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
+    credential, _ = sign_credential(hand_of(north.home), dataclasses.replace(wish, public=companion(path)))
     await submit_record(north, credential)
     return hand_of(north.home).holder(path, credential)
 

@@ -29,7 +29,7 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
-from comity.node.facts.step_answers import reason_of
+from comity.node.facts.step_answers import way_sentence
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting import credentials_and_tickets
@@ -388,8 +388,8 @@ def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     """Of these the last is the one that is taken."""
     ways = [WayTried(way, each) for way, each in zip(WAYS, outcomes, strict=False)]
     ways[-1:] = [dataclasses.replace(each, chosen=True) for each in ways[-1:]]
-    assert reason in reason_of(ways)
-    assert bool(reason) == bool(reason_of(ways))
+    assert reason in way_sentence(ways)
+    assert bool(reason) == bool(way_sentence(ways))
 
 
 async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_store(autojump: object) -> None:

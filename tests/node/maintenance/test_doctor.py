@@ -28,7 +28,7 @@ from comity.node.maintenance import doctor_home, doctor_machine
 from comity.node.maintenance.doctor import examine
 from comity.node.maintenance.doctor_findings import CHECKS, DoctorFinding, Examination
 from comity.node.maintenance.doctor_node import credentials, epoch, quorum
-from comity.node.signing.credentials import revoked
+from comity.node.signing.credentials import sign_revocation
 from comity.node.signing.publications import owner_policy_record
 from comity.node.store.queries import Store
 from comity.protocol.deciding.editions import Edition
@@ -608,7 +608,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
         (ending,) = await said()
         assert ending.startswith("the credential for automation expires on")
         revocation = await trio.to_thread.run_sync(
-            lambda: revoked(hand_of(house.home), production.id.hex(), "rotated")
+            lambda: sign_revocation(hand_of(house.home), production.id.hex(), "rotated")
         )
         await submit_record(house, revocation)
         (missing,) = await said()

@@ -8,7 +8,7 @@ import trio.testing
 
 from comity.node.facts.intent_status import standing_of
 from comity.node.intents.deciding import filing as steps
-from comity.node.notify.notifications import IntentChanges, situation, teller_from_here
+from comity.node.notify.notifications import IntentChanges, changes_from_now, situation
 from comity.node.views.waiting_list import waiting
 from nodes import RunningNode, running, until
 from stepping import step, submit
@@ -22,7 +22,7 @@ async def restart(
     await nodes[name].stop()
     back = nodes[name].reborn()
     back.core.resume()
-    teller = teller_from_here(back.core)
+    teller = changes_from_now(back.core)
     back.transport.set_peers([other.peer for other in nodes.values() if other.name != name])
     nodes[name] = back
     await nursery.start(back.run)

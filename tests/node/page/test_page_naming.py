@@ -23,7 +23,7 @@ from comity.node.client import (
 )
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
@@ -83,7 +83,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place: Path, a
             create_key(place / "other.pem")
             wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
             wish = dataclasses.replace(wish, public=companion(place / "other.pem"))
-            credential, _ = issued(hand_of(north.home), wish)
+            credential, _ = sign_credential(hand_of(north.home), wish)
             await submit_record(north, credential)
             other = hand_of(north.home).holder(place / "other.pem", credential)
             with pytest.raises(NodeError, match="run run-1 would be refused with this ticket"):

@@ -12,7 +12,7 @@ from playwright.sync_api import Page
 
 from api_calls import equip, make, step, submit, submit_record
 from browser import Browsers
-from comity.node.cli.membership.coalition_proposals import hand_in
+from comity.node.cli.membership.coalition_proposals import submit_draft
 from comity.node.client import InputForm
 from comity.node.client.governance_forms import DeclineForm
 from comity.node.coalition import proposing
@@ -36,7 +36,7 @@ def drafted(house: RunningHouse, **changes: Any) -> CoalitionFile:
 
 def propose(house: RunningHouse, file: CoalitionFile) -> str:
     """Propose a draft as the command does. Answers with its id."""
-    return hand_in(hand_of(house.home), file, reason="study_grows")["draft"]
+    return submit_draft(hand_of(house.home), file, reason="study_grows")["draft"]
 
 
 async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(

@@ -24,7 +24,7 @@ from comity.node.agents.result_rows import FRESH_S
 from comity.node.client import NodeError, ReleaseForm
 from comity.node.client.look_forms import LOOKED
 from comity.node.home.keystore import create_key
-from comity.node.signing.credentials import CredentialOptions, issued
+from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
 from comity.protocol.writing.envelope import SignedRecord
@@ -93,7 +93,7 @@ class Clinic:
         wish = CredentialOptions(
             name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
         )
-        record, _ = issued(hand_of(house.home), replace(wish, **changes))
+        record, _ = sign_credential(hand_of(house.home), replace(wish, **changes))
         for recipient in (house, self.north):
             await submit_record(recipient, record)
         return hand_of(house.home).holder(key, record)

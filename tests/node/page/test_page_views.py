@@ -31,7 +31,7 @@ from comity.node.client import (
 )
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import TicketWords, launch_ticket
-from comity.node.signing.credentials import revoked
+from comity.node.signing.credentials import sign_revocation
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, union
 from houses import hand_of
@@ -338,7 +338,7 @@ async def test_who_is_connected_is_shown_as_it_changes(place: Path, at: Browsers
             await screen.do(lambda page: page.locator("text=4 of 4 organizations").wait_for())
             members = (await houses[NORTH].ask(lambda client: client.coalition(), "reader"))["members"]
             (node,) = next(each["nodes"] for each in members if each["member"] == SOUTH)
-            signing = partial(revoked, hand_of(houses[SOUTH].home), node["certificate"], "mistaken")
+            signing = partial(sign_revocation, hand_of(houses[SOUTH].home), node["certificate"], "mistaken")
             taken_back = await trio.to_thread.run_sync(signing)
             await houses[SOUTH].end()
             await screen.do(lambda page: page.locator("text=3 of 4 organizations").wait_for())

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.facts.approvers import held_by
+from comity.node.facts.approvers import credential_rows
 from comity.node.views.credential_expiry import credential_ends
 from comity.node.views.node_state import credentials
 from comity.protocol.writing.body_decoding import decode_body
@@ -42,7 +42,10 @@ class Issuer:
         """State and time of replacement of credentials, which every list has to tell alike."""
         rows = {row["credential"]: (row["state"], row["replaced_at"]) for row in credentials(self.core)}
         public = decode_body(issued[0]).key.value.hex()
-        shown = {row["credential"]: (row["state"], row["replaced_at"]) for row in held_by(self.core, public)}
+        shown = {
+            row["credential"]: (row["state"], row["replaced_at"])
+            for row in credential_rows(self.core, public)
+        }
         assert shown.items() <= rows.items()
         return [rows[each.id.hex()] for each in issued]
 

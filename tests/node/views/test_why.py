@@ -13,7 +13,7 @@ from rich.console import Console
 
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
 from comity.node.cli.decisions.decision_words import say_term
-from comity.node.cli.decisions.why import came_of
+from comity.node.cli.decisions.why import permit_use
 from comity.node.cli.decisions.why_verdicts import failures_of
 from comity.node.cli.terminal.words import when
 from comity.node.client import (
@@ -269,7 +269,7 @@ async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
         (each,) = (await told(house, "patients"))["intents"]
         expires = each["decision"]["expires"]
         assert f": permitted, may start until {when(expires)}" in text
-        assert came_of(each, expires) == f"but expired since {when(expires)}"
+        assert permit_use(each, expires) == f"but expired since {when(expires)}"
         await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
         text = (await asked(house, "patients", "--full")).output
         assert "started: clinic-north.example/patients, attempt 1" in text

@@ -25,7 +25,7 @@ from comity.steps.permits.restriction import restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.tables.arrow import arrow_table, table_bytes
-from comity.steps.tables.data_frames import kind_of, marked
+from comity.steps.tables.data_frames import kind_of, with_kind
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
 from studies import studies
@@ -68,7 +68,7 @@ class Extract:
 
 def stored(value: object) -> ParquetTable:
     """A value as Comity's IO manager keeps it."""
-    return ParquetTable(table_bytes(marked(arrow_table(value), kind_of(value)), "parquet"))
+    return ParquetTable(table_bytes(with_kind(arrow_table(value), kind_of(value)), "parquet"))
 
 
 @pytest.fixture(scope="module")

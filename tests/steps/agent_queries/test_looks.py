@@ -12,7 +12,7 @@ import pytest
 
 from comity.node.client.look_forms import Look, LookPart, Stored
 from comity.node.client.runner_forms import Done, RunnerSettings
-from comity.steps.agent_queries.result_rows import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, looked
+from comity.steps.agent_queries.result_rows import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, preview_result
 from comity.steps.tables.arrow import pa, pq
 from comity.steps.tables.formats import MEDIA_TYPES
 
@@ -38,7 +38,7 @@ def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: 
 def answer(place: Path, version: Stored, seconds: int = 600, memory_mb: int = 64, **changes: Any) -> Done:
     job = Look("clinic.example/visits", "", version, None, {"ward": ["quasi_identifier"]}, [], "")
     settings = RunnerSettings("", "", [str(place)], "", seconds, memory_mb)
-    return looked(msgspec.structs.replace(job, **changes), settings)
+    return preview_result(msgspec.structs.replace(job, **changes), settings)
 
 
 def look(place: Path, version: Stored, **changes: Any) -> dict[str, LookPart]:

@@ -19,7 +19,7 @@ from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.deciding.replaced_values import Earlier, Replaced
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.engines.connections import connected, opened
-from comity.steps.engines.restricting import narrowed
+from comity.steps.engines.restricting import restrict_query
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.formats import UnwritableError
@@ -257,5 +257,5 @@ def test_the_query_of_a_view_needs_no_temporary_table(warehouse):
     permit = PermittedOutput(ASSET, "", "restrict", list(CHAIN), all_columns=True, obligations=terms)
     rows = f"({query_of(table, warehouse)})"
     with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
-        query = narrowed(engine, rows, permit, lasts=True).select()
+        query = restrict_query(engine, rows, permit, lasts=True).select()
     assert counted(warehouse.run(query)) == in_memory(table, permit)[1]

@@ -13,7 +13,7 @@ from comity.steps.dbt.plan import Plan
 from comity.steps.evidence.checkout import sources_in
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
-from comity.steps.evidence.sources import form_of
+from comity.steps.evidence.sources import sources_form
 from waiting import Wait
 
 FILES = {
@@ -128,7 +128,10 @@ def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) ->
 
 def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
     lists = lists_in(root := tmp_path / "study", FILES)
-    plan, wait = Plan({}, [], str(tmp_path / "results"), sources=form_of({"a": lists["stays"]})), Wait(20.0)
+    plan, wait = (
+        Plan({}, [], str(tmp_path / "results"), sources=sources_form({"a": lists["stays"]})),
+        Wait(20.0),
+    )
     while is_touched(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
         wait.pause()
     assert HeldModels(plan).parsed(str(root), GRAPH, [("study", "macros/one.sql")]) == ""

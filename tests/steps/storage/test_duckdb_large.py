@@ -53,7 +53,7 @@ def node() -> Iterator[FakeNode]:
 def make(own: Own, value: Any) -> Any:
     """Write a version without a node."""
     storage = own.storage()
-    staged = storage.stage(RELEASED, storage.prepare(batches.returned(value)))
+    staged = storage.stage(RELEASED, storage.prepare(batches.returned_table(value)))
     found = storage.verify(staged, PERMITTED, NOTHING)
     storage.promote(RELEASED, staged, b"{}")
     return found

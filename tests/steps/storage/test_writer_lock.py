@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.client import NodeClient, ReadForm
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, is_over, unfinished
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, unfinished, writer_has_ended
 from comity.steps.storage.disk.locks import WriterLock, is_left, lock_of, part_of
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.input_asset import finish_recorded
@@ -30,7 +30,7 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     path = place.root / "a.csv"
     beside, lock = place.stage(path, DATA)
     # However long it takes.
-    assert not is_over(beside, time.time() + 86_401)
+    assert not writer_has_ended(beside, time.time() + 86_401)
     finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
     assert beside.read_bytes() == DATA
     del lock
@@ -68,15 +68,15 @@ def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder
 def test_who_cannot_tell_whether_a_writer_lives_waits_a_day(place: AssetFolder) -> None:
     """As of a writer of an earlier version, or on a file system without locks."""
     beside = place.write_beside(place.root / "a.csv", DATA)
-    assert not is_over(beside, time.time())
-    assert is_over(beside, time.time() + 86_401)
+    assert not writer_has_ended(beside, time.time())
+    assert writer_has_ended(beside, time.time() + 86_401)
 
 
 def test_of_a_writer_on_another_machine_nobody_can_tell(place: AssetFolder) -> None:
     beside, lock = place.stage(place.root / "a.csv", DATA)
     del lock
     lock_of(beside).write_text("elsewhere")
-    assert not is_over(beside, time.time())
+    assert not writer_has_ended(beside, time.time())
 
 
 def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, place: AssetFolder) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.steps.tables.arrow import arrow_table, described, parse_table, table_bytes, written_table
+from comity.steps.tables.arrow import arrow_table, csv_summary, parse_table, table_bytes, written_table
 from comity.steps.tables.csv_cells import BLOCK_BYTES, cells, column_names, csv_bytes
 from comity.steps.tables.formats import UnwritableError
 
@@ -46,8 +46,8 @@ def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: byt
         lambda: parse_table(data, "csv", as_arrow=False),
         lambda: parse_table(data, "csv", as_arrow=True),
         lambda: written_table(data, "csv"),
-        lambda: described(data, [], adopted=True),
-        lambda: described(data, ["time"]),
+        lambda: csv_summary(data, [], adopted=True),
+        lambda: csv_summary(data, ["time"]),
     ):
         with pytest.raises(UnwritableError, match="as many cells") as caught:
             read()
@@ -62,7 +62,7 @@ def test_a_header_after_empty_lines_is_no_row(before: str) -> None:
 def test_two_columns_of_one_name_are_two_columns() -> None:
     """A permit for the name is not one for both."""
     with pytest.raises(UnwritableError, match="called"):
-        described(b"time,time\n1,anna\n", [], adopted=True)
+        csv_summary(b"time,time\n1,anna\n", [], adopted=True)
 
 
 def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
@@ -71,7 +71,7 @@ def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
     table = parse_table(data, "csv", as_arrow=False)
     assert isinstance(table, pd.DataFrame)
     assert column_names(data) == list(table.columns) == ["Unnamed: 0", "time"]
-    assert described(data, [], adopted=True).names == ("Unnamed: 0", "time")
+    assert csv_summary(data, [], adopted=True).names == ("Unnamed: 0", "time")
 
 
 def test_a_cell_is_its_text_and_an_empty_one_may_be_none() -> None:

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.steps.tables.arrow import described, parse_table
+from comity.steps.tables.arrow import csv_summary, parse_table
 from comity.steps.tables.csv_normalizing import uniform_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
@@ -349,7 +349,7 @@ def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
     data = uniform(text).encode()
     frame = pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False)
     assert frame.to_numpy().tolist() == [["NA", "01067", "1\r\n2"], ["1E10", " 7", long]]
-    assert described(data, [], adopted=True).rows == 2
+    assert csv_summary(data, [], adopted=True).rows == 2
 
 
 def test_what_a_reader_gets_has_the_types_of_its_cells() -> None:

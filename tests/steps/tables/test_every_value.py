@@ -17,7 +17,7 @@ import pytest
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.port import Slot
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.data_frames import WantedTableType, kind_of, marked
+from comity.steps.tables.data_frames import WantedTableType, kind_of, with_kind
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.kept_types import typed
 
@@ -88,7 +88,7 @@ KINDS: dict[str, Any] = {
 
 def passed_on(value: Any, store: str, folder: Path) -> Any:
     """A returned table as the next step gets it."""
-    table = marked(arrow_table(value), kind_of(value))
+    table = with_kind(arrow_table(value), kind_of(value))
     if store != "duckdb":
         form: Any = store
         return AS_RETURNED.table(parse_table(table_bytes(table, form), form, as_arrow=store == "parquet"))

@@ -14,7 +14,7 @@ from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, Withhe
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
 from comity.steps.tables.column_checks import with_empty_texts
-from comity.steps.tables.data_frames import in_one
+from comity.steps.tables.data_frames import concatenated
 from comity.steps.tables.formats import Format, UnwritableError
 
 
@@ -75,7 +75,7 @@ def test_a_partition_without_rows_decides_on_no_type() -> None:
     dates = pd.DataFrame({"ward": ["a"], "day": [pd.Timestamp("2026-01-02").date()]})
     full, empty = pa.Table.from_pandas(dates), pa.Table.from_pandas(dates[:0])
     assert with_empty_texts(empty, {"day": "date"}).schema.types == [pa.string(), pa.null()]
-    assert in_one([with_empty_texts(empty, {}), full]).equals(full)
+    assert concatenated([with_empty_texts(empty, {}), full]).equals(full)
 
 
 def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
