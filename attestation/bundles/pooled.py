@@ -17,9 +17,10 @@ from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import VerificationError
 from comity.protocol.exchange.bundle import decode_bundle
+from comity.protocol.pooling.answer_checks import decode_answer_file
 from comity.protocol.pooling.figures import Answer
 from comity.protocol.pooling.files import FiguresFile, Proof
-from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
+from comity.protocol.pooling.merging import Pooled, pool_answers
 from comity.protocol.pooling.records import (
     ANSWERS,
     POOLED,

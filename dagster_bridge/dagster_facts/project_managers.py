@@ -494,3 +494,11 @@ def loaded_by_other_ops(
             node, inner = node.node_named(target.node_name).definition, target.input_name
         if key not in loaded_here and not node.input_def_named(inner).dagster_type.is_nothing:
             yield key, partial(load, key, node.input_def_named(inner))
+
+
+def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
+    """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
+    for key in assets.keys if assets is not None else ():
+        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key)) if assets else None
+        if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
+            yield key

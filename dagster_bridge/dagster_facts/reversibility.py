@@ -7,9 +7,7 @@ made where nobody reads them.
 
 from __future__ import annotations
 
-import difflib
-import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
@@ -17,8 +15,6 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of
 from comity.steps.storage.port import Reversibility
-
-log = logging.getLogger(__name__)
 
 Stores: TypeAlias = Mapping[str, Reversibility]
 """Assets that a store of versions keeps, by key with /: whether the store can put back the version before."""
@@ -52,26 +48,3 @@ def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> S
             if isinstance(manager, KeepsVersions) and path not in elsewhere:
                 stores[path] = manager.reversibility
     return stores
-
-
-def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
-    """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
-    for key in assets.keys if assets is not None else ():
-        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key)) if assets else None
-        if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
-            yield key
-
-
-def warn_of_misspelled(definitions: dg.Definitions) -> None:
-    """Warn if an IO manager publishes an asset that does not exist, and an asset has nearly the same name.
-
-    Other names may belong to other code locations that share the IO manager.
-    """
-    names = {"/".join(key.path) for assets in assets_defs_of(definitions) for key in assets.keys}
-    shared: Mapping[str, Any] = definitions.resources or {}
-    for manager in shared.values():
-        published: list[str] = getattr(manager, "publish", []) if isinstance(manager, KeepsVersions) else []
-        for name in published:
-            near = difflib.get_close_matches(name, names.difference(published), n=1)
-            if name not in names and "*" not in name and near:
-                log.warning("`publish` names %s, which is not an asset here: did you mean %s?", name, near[0])

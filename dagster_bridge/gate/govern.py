@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import difflib
+import logging
 import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import dagster as dg
 
@@ -25,7 +28,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
-from comity.dagster_bridge.dagster_facts.reversibility import stores_of, warn_of_misspelled
+from comity.dagster_bridge.dagster_facts.reversibility import KeepsVersions, stores_of
 from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
@@ -50,6 +53,8 @@ from comity.steps.node_access.preview_choice import PREVIEW
 from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.disk.local_paths import local_path
+
+log = logging.getLogger(__name__)
 
 
 def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by position
@@ -243,3 +248,18 @@ def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path |
     if entry and entry.is_relative_to(Path(__file__).resolve().parents[1]):
         return code, None
     return code, entry
+
+
+def warn_of_misspelled(definitions: dg.Definitions) -> None:
+    """Warn if an IO manager publishes an asset that does not exist, and an asset has nearly the same name.
+
+    Other names may belong to other code locations that share the IO manager.
+    """
+    names = {"/".join(key.path) for assets in assets_defs_of(definitions) for key in assets.keys}
+    shared: Mapping[str, Any] = definitions.resources or {}
+    for manager in shared.values():
+        published: list[str] = getattr(manager, "publish", []) if isinstance(manager, KeepsVersions) else []
+        for name in published:
+            near = difflib.get_close_matches(name, names.difference(published), n=1)
+            if name not in names and "*" not in name and near:
+                log.warning("`publish` names %s, which is not an asset here: did you mean %s?", name, near[0])

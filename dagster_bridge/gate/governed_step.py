@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
-from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
+from comity.dagster_bridge.dagster_facts.project_managers import copied_from, newest_value, place_of_output
 from comity.dagster_bridge.dagster_facts.returned_values import origins_of
-from comity.dagster_bridge.dagster_facts.reversibility import copied_from
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out

@@ -39,8 +39,9 @@ from comity.protocol.bodies.governance import Credential
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.sealing import heading_in
+from comity.protocol.pooling.answer_checks import decode_answer_file
 from comity.protocol.pooling.figure_tables import FigureTable, figure_table
-from comity.protocol.pooling.merging import Pooled, decode_answer_file, pool_answers
+from comity.protocol.pooling.merging import Pooled, pool_answers
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.envelope import SignedRecord, decode_record
 from comity.protocol.writing.spelling import column_as_written

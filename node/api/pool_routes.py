@@ -36,6 +36,7 @@ from comity.node.client.pool_forms import (
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.pooling import asking, showing
+from comity.node.pooling.offers import standing_offers
 
 routes = routes_for("bridge")
 operator_routes = routes_for("operator")
@@ -133,7 +134,7 @@ async def own_offers(at: At, request: Request) -> Response:
     """The offers of this organization. The node compares each table with its terms again."""
     site, entries = at.surroundings.site, list[OwnOffer]()
     for core in await _named_or_all_cores(at, request):
-        for standing in await at.service.call(showing.standing_offers, core):
+        for standing in await at.service.call(standing_offers, core):
             checked = await site.check(at.service.of(core), standing)
             entries.append(await at.service.call(showing.own_offer, core, site.home, standing, checked))
     return json_answer(entries)

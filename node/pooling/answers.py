@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Literal
 
+from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.pooling import (
     OfferRecord,
     QuestionRecord,
@@ -31,6 +32,7 @@ from comity.node.facts.results import VersionRecord, is_copied
 from comity.node.home import pool_files
 from comity.node.home.home import Home
 from comity.node.intents.work.copies import releasable_to
+from comity.node.intents.work.out_of_date_versions import last_withdrawal
 from comity.node.pooling import offers
 from comity.protocol.exchange.frames import AnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
@@ -201,3 +203,9 @@ def hand_over_answer(
     if not leave.allowed:
         return AnswerFrame("waits")
     return AnswerFrame("answered", sidecar=base64.b64decode(leave.sidecar), file=kept.file)
+
+
+def delete_out_of_date(core: CoalitionCore, home: Home) -> None:
+    for version, path in pool_files.files_of_figures(home).items() if last_withdrawal(core) else ():
+        if core.holdings.adverse_about({version}) and out_of_date(core.holdings, version, core.clock.now()):
+            path.unlink(missing_ok=True)

@@ -207,3 +207,9 @@ def _file_state(path: Path) -> list[str]:
     except (OSError, ValueError) as exc:
         raise refused(f"the node cannot read {path}: {getattr(exc, 'strerror', exc)}") from exc
     return [str(value) for value in (path, state.st_ino, state.st_size, state.st_ctime_ns)]
+
+
+def standing_offers(core: CoalitionCore) -> list[OfferRecord]:
+    """The offers that this organization has not withdrawn."""
+    tables = sorted({offer.body.table for offer in core.holdings.every(Offer)})
+    return list(filter(None, (own_offer(core, table) for table in tables)))

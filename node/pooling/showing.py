@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.invalidation import out_of_date
 from comity.attestation.machines.pooling import (
     OfferRecord,
     QuestionRecord,
@@ -29,8 +28,7 @@ from comity.node.facts.questions import own_asset, own_versions, questions
 from comity.node.facts.versions import held_version
 from comity.node.home import pool_files
 from comity.node.home.home import Home
-from comity.node.intents.work.out_of_date_versions import last_withdrawal
-from comity.node.pooling import answers, offers
+from comity.node.pooling import answers
 from comity.node.pooling.answers import Standing
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.pooling.figure_tables import FigureTable
@@ -68,12 +66,6 @@ def _offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
         ended=why_ended(core.holdings, offer, core.clock.now()),
         loss_accepted=max((loss.header.at for loss in losses), default=0),
     )
-
-
-def standing_offers(core: CoalitionCore) -> list[OfferRecord]:
-    """The offers that this organization has not withdrawn."""
-    tables = sorted({offer.body.table for offer in core.holdings.every(Offer)})
-    return list(filter(None, (offers.own_offer(core, table) for table in tables)))
 
 
 def failure_of(done: Done) -> str:
@@ -160,9 +152,3 @@ def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
         )
     cleared = clear(Request("check", core, [(core, record)]))
     return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))
-
-
-def delete_out_of_date(core: CoalitionCore, home: Home) -> None:
-    for version, path in pool_files.files_of_figures(home).items() if last_withdrawal(core) else ():
-        if core.holdings.adverse_about({version}) and out_of_date(core.holdings, version, core.clock.now()):
-            path.unlink(missing_ok=True)

@@ -280,8 +280,8 @@ class Site:
     async def _look_at_data(self, service: Service) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
         core = service.core
-        await service.call(showing.delete_out_of_date, core, self.home)
-        for offer in await service.call(showing.standing_offers, core):
+        await service.call(answers.delete_out_of_date, core, self.home)
+        for offer in await service.call(offers.standing_offers, core):
             stamp = ""
             with suppress(Refused, KeyError):
                 stamp = (await service.call(offers.data_behind, core, self.home, offer)).stamp
@@ -299,7 +299,7 @@ def _open_questions(core: CoalitionCore, after: int) -> list[int]:
 
 def _without_answer(core: CoalitionCore, places: list[int]) -> Iterator[list[QuestionRecord]]:
     """The questions that this site takes, and has made no version for. Other work gets its turn between the pages."""
-    if core.is_set_back or not showing.standing_offers(core):
+    if core.is_set_back or not offers.standing_offers(core):
         return
     newest_first = reversed(places)
     while some_places := list(islice(newest_first, READ_TOGETHER)):

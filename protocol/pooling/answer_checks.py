@@ -9,8 +9,21 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Final, TypeAlias
 
+import msgspec
+
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.figures import Answer, Bins, Cell, Count, Figure, Plan, Row, Sum, Withheld
+from comity.protocol.pooling.figures import (
+    ANSWER_BYTES_MAX,
+    Answer,
+    Bins,
+    Cell,
+    Count,
+    Figure,
+    Plan,
+    Row,
+    Sum,
+    Withheld,
+)
 from comity.protocol.pooling.terms import Column, ColumnType, Terms
 
 GroupValues: TypeAlias = tuple[str | None, ...]
@@ -140,3 +153,15 @@ def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
             _require(abs(units) <= int(values) * 2**63, "a sum is larger than its values can be")
         case _:
             pass
+
+
+def decode_answer_file(data: bytes) -> Answer:
+    """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
+    if len(data) > ANSWER_BYTES_MAX:
+        raise DecodeError(f"an answer has at most {ANSWER_BYTES_MAX} bytes")
+    try:
+        answer = msgspec.json.decode(data, type=Answer)
+    except (msgspec.DecodeError, ValueError, RecursionError) as exc:
+        raise DecodeError("this is not the JSON of an answer") from exc
+    require_consistent(answer)
+    return answer

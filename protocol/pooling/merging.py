@@ -13,17 +13,13 @@ from decimal import ROUND_HALF_EVEN, Context, Decimal
 from fractions import Fraction
 from typing import Any, Final, TypeAlias
 
-import msgspec
-
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.answer_checks import (
     GroupValues,
     group_values,
-    require_consistent,
     require_fitting,
 )
 from comity.protocol.pooling.figures import (
-    ANSWER_BYTES_MAX,
     Answer,
     Bins,
     Cause,
@@ -98,18 +94,6 @@ class Pooled(Part, frozen=True):
     rows: tuple[PooledRow, ...]
     least_groups: tuple[int, ...]
     no_others: bool
-
-
-def decode_answer_file(data: bytes) -> Answer:
-    """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
-    if len(data) > ANSWER_BYTES_MAX:
-        raise DecodeError(f"an answer has at most {ANSWER_BYTES_MAX} bytes")
-    try:
-        answer = msgspec.json.decode(data, type=Answer)
-    except (msgspec.DecodeError, ValueError, RecursionError) as exc:
-        raise DecodeError("this is not the JSON of an answer") from exc
-    require_consistent(answer)
-    return answer
 
 
 def pool_answers(

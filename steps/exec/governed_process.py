@@ -48,7 +48,8 @@ from comity.steps.node_access.asset_names import file_problem, foreign_output_ca
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
-from comity.steps.node_access.preview_choice import authority, preview_of
+from comity.steps.node_access.preview_choice import preview_of
+from comity.steps.node_access.requester import authority
 from comity.steps.permits.column_names import changes_of_columns
 from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole

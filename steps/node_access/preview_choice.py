@@ -62,10 +62,3 @@ def require_filled(environment: Mapping[str, str], variable: str, unset: str) ->
 def is_branch_deployment(environment: Mapping[str, str]) -> bool:
     """Whether Dagster+ runs a process for a branch. Projects already give such deployments stores of their own."""
     return environment.get(IS_BRANCH, "") not in ("", "0")
-
-
-def authority(credential: str, ticket: str) -> tuple[str, str]:
-    """The credential and the ticket for a request to the node. A ticket brings its credential; a preview has none."""
-    if credential.startswith(PREVIEW):
-        return credential, ""
-    return ("", ticket) if ticket else (credential, "")

@@ -89,3 +89,10 @@ def encoded_ticket(ticket: bytes) -> str:
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
         raise ConfigError(f"a launch ticket has 1 to {TICKET_BYTES_MAX} bytes, not {len(ticket)}")
     return base64.b64encode(ticket).decode("ascii")
+
+
+def authority(credential: str, ticket: str) -> tuple[str, str]:
+    """The credential and the ticket for a request to the node. A ticket brings its credential; a preview has none."""
+    if credential.startswith(PREVIEW):
+        return credential, ""
+    return ("", ticket) if ticket else (credential, "")

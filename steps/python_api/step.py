@@ -38,8 +38,7 @@ from comity.steps.node_access.asset_names import file_problem, foreign_output_ca
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
-from comity.steps.node_access.preview_choice import authority
-from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
+from comity.steps.node_access.requester import TicketFacts, authority, encoded_ticket, who_asks
 from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place_base import Place

@@ -10,9 +10,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from comity.protocol.pooling.answer_checks import require_fitting
+from comity.protocol.pooling.answer_checks import decode_answer_file, require_fitting
 from comity.protocol.pooling.figures import Answer, Bins, Cell, Count, Sum
-from comity.protocol.pooling.merging import decode_answer_file
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.checks import Draft, draft_answer
 from comity.steps.pooling.compiler import compile_question

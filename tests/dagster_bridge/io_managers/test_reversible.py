@@ -14,7 +14,8 @@ from api_calls import solo, step, submit, submit_record
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.dagster_facts.asset_facts import outputs_made
 from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGatesError, announce, gate_facts
-from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, stores_of, warn_of_misspelled
+from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, stores_of
+from comity.dagster_bridge.gate.govern import warn_of_misspelled
 from comity.node.client import ContextForm, OutputForm
 from comity.node.coalition.governance_files import RULES_TEMPLATE
 from comity.node.home.keystore import create_key

@@ -14,9 +14,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.pooling.answer_checks import decode_answer_file
 from comity.protocol.pooling.figure_tables import figure_table
 from comity.protocol.pooling.figures import Bins, Count, Sum, Withheld
-from comity.protocol.pooling.merging import decode_answer_file, pool_answers, quantile_bounds
+from comity.protocol.pooling.merging import pool_answers, quantile_bounds
 from comity.steps.pooling.result_table import result_table, write_result
 from pooled_visits import VISITS, answers, compiled
 
