@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.launch.launcher import GovernedRunLauncher
     from comity.dagster_bridge.partners.assets import partner_assets
     from comity.dagster_bridge.partners.sensor import partner_sensor
-    from comity.steps.node_access.requester import Requester, TicketFacts
+    from comity.steps.node_access.launch_tickets import Requester, TicketFacts
     from comity.steps.storage.duckdb.storage import WrittenTable
     from comity.steps.storage.port import WrittenFile
 
@@ -67,10 +67,10 @@ _MODULES: Final = {
     "InputMissing": "dagster_bridge.gate.failures",
     "NodeUnavailable": "dagster_bridge.gate.failures",
     "ReadRefused": "dagster_bridge.gate.failures",
-    "Requester": "steps.node_access.requester",
+    "Requester": "steps.node_access.launch_tickets",
     "StepDeferred": "dagster_bridge.gate.failures",
     "StepRefused": "dagster_bridge.gate.failures",
-    "TicketFacts": "steps.node_access.requester",
+    "TicketFacts": "steps.node_access.launch_tickets",
     "WriteRefused": "dagster_bridge.gate.failures",
     "WrittenFile": "steps.storage.port",
     "WrittenTable": "steps.storage.duckdb.storage",
@@ -91,7 +91,7 @@ def __getattr__(name: str) -> object:
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from comity.dagster_bridge.dagster_facts.private_names import importing
+    from comity.dagster_bridge.dagster_facts.version_check import importing
 
     with importing():
         from comity.dagster_bridge.dagster_facts.internals import is_step_process

@@ -25,6 +25,7 @@ from libp2p.security.noise.io import MAX_PLAINTEXT_LENGTH
 
 from comity.gossip.framing import LENGTH_BYTES
 from comity.gossip.guests import Ask, GuestHandler, VisitError
+from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.libp2p_host import (
     DIAL_S,
     HANDSHAKE_S,
@@ -41,7 +42,6 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import Circuit, direct, open_stream
 from comity.gossip.streams import HANDLER_S_MAX
-from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import TRANSPORT_KEY_BYTES, Fault, parse_address
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX

@@ -50,8 +50,8 @@ from libp2p.transport.tcp.tcp import TCP, TCPListener
 from libp2p.transport.upgrader import TransportUpgrader
 from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  it has types, and does not say so
 
-from comity.gossip.handshakes import HandshakeGate
-from comity.gossip.tcp_connection import Connect, ProxyError
+from comity.gossip.handshake_rates import HandshakeGate
+from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.transport import PEERS_MAX, parse_address
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 

@@ -26,6 +26,7 @@ from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.guests import GuestHandler
+from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_guests import Libp2pGuests
@@ -43,7 +44,6 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import Circuit, Circuits, direct, open_stream
 from comity.gossip.streams import AnswerStream, RequestStream
-from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import (
     Bounds,
     Fault,

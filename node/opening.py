@@ -12,7 +12,7 @@ import structlog
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey, key_id
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.machines.holdings import Admission
 from comity.node.clearance.clearing import may_roll_back_to
 from comity.node.clock import Clock
@@ -31,7 +31,7 @@ from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.private_files import write_file
 from comity.node.home.restore_note import follow_restores, read_restores, renew_command
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
-from comity.node.intents.work import keys, vouchers
+from comity.node.intents.work import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_set_back import is_set_back, note_set_back
 from comity.node.maintenance.kept_proposals import resume_proposals
@@ -318,7 +318,7 @@ def build_core(
 
 def _connect_clearance(core: CoalitionCore, home: Home) -> None:
     """Give a core its answers that need clearance. Without them it gives no key, no word and no rollback."""
-    core.give_keys = partial(keys.for_peer, core, home)
+    core.give_keys = partial(sealing_keys.for_peer, core, home)
     core.give_word = partial(vouchers.for_carrier, core)
     core.may_roll_back_to = partial(may_roll_back_to, core)
 

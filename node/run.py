@@ -23,8 +23,8 @@ from comity import __version__
 from comity.gossip.gossip import topic_of
 from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
+from comity.node.api.http_server import serve_on_socket
 from comity.node.api.period_ends import end_periods_within
-from comity.node.api.socket_server import serve_on_socket
 from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.covered_asset_notes import reach_of, write_note
@@ -40,7 +40,7 @@ from comity.node.core.worker_thread import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
 from comity.node.maintenance.coalition_store_repair import repair_twins
-from comity.node.notify.watch import Watch
+from comity.node.notify.change_polling import Watch
 from comity.node.opening import (
     HomeContents,
     note_reach,
@@ -55,7 +55,7 @@ from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
 from comity.node.telemetry.metrics import Metrics
-from comity.node.telemetry.metrics_facts import Facts
+from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.node.telemetry.signals import ended_by_signal
 from comity.node.telemetry.systemd import Readiness
 from comity.node.telemetry.watched_transport import RunningTransport, WatchedTransport, watched_handler

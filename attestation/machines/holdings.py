@@ -20,11 +20,11 @@ from comity.attestation.authority.waiting_records import WaitingRecords
 from comity.attestation.judgement.adverse import may_take_back
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.judgement.reporting_rights import credentials_above
-from comity.attestation.machines.accusations import AccusationIndex
-from comity.attestation.machines.acknowledgements import AcknowledgementIndex
+from comity.attestation.machines.accusation_index import AccusationIndex
+from comity.attestation.machines.acknowledgement_index import AcknowledgementIndex
 from comity.attestation.machines.ballots import Ballots
-from comity.attestation.machines.launches import Launches
 from comity.attestation.machines.recent_records import RecentRecords
+from comity.attestation.machines.ticket_runs import Launches
 from comity.attestation.machines.tracked_intent import News
 from comity.attestation.policy.rules import compile_rules, rule_beyond
 from comity.protocol.bodies.accountability import Misbehaviour

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import LocatedProblem, nearest
-from comity.attestation.policy.guard import RuleStatement
+from comity.attestation.policy.nesting_guard import RuleStatement
 from comity.protocol.bodies.outcome import Mode, Need, Obligation, Parameter
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import cedarpy
 
-from comity.attestation.policy.guard import RuleStatement, Token
+from comity.attestation.policy.nesting_guard import RuleStatement, Token
 from comity.protocol.limits import NAME_BYTES_MAX
 
 _ACTIONS: Final = ("materialize", "include")

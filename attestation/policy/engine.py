@@ -22,7 +22,7 @@ import cedarpy
 import msgspec
 
 from comity.attestation.policy.classed_obligations import with_columns
-from comity.attestation.policy.guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
+from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
 from comity.protocol.bodies.outcome import (
     Cause,

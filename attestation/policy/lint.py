@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.domains import BoolDomain, TextDomain
+from comity.attestation.policy.count_lint import OBLIGATIONS, is_min_count, obligation_doubts
 from comity.attestation.policy.engine import classes_above
-from comity.attestation.policy.guard import PROBLEMS_MAX, LintProblem, Positions, Token
 from comity.attestation.policy.masking_lint import value_doubts
-from comity.attestation.policy.obligation_lint import OBLIGATIONS, is_min_count, obligation_doubts
+from comity.attestation.policy.nesting_guard import PROBLEMS_MAX, LintProblem, Positions, Token
+from comity.attestation.policy.possible_values import BoolDomain, TextDomain
 from comity.attestation.policy.rules import ACTIONS, Action, ParsedRule, ParsedRules, examine
 from comity.attestation.policy.satisfiability import (
     Premises,

@@ -11,14 +11,14 @@ from dataclasses import replace
 from typing import Final
 
 from comity.attestation.policy.cedar_errors import nearest
-from comity.attestation.policy.guard import LintProblem
-from comity.attestation.policy.obligation_lint import (
+from comity.attestation.policy.count_lint import (
     DoubtText,
     RuleObligation,
     first_problems,
     obliged,
     words_of,
 )
+from comity.attestation.policy.nesting_guard import LintProblem
 from comity.attestation.policy.rules import ParsedRules
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule

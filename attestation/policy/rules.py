@@ -19,7 +19,7 @@ import cedarpy
 
 from comity.attestation.policy.annotations import Annotations, Effects
 from comity.attestation.policy.cedar_errors import parse, syntax_problem, type_problems
-from comity.attestation.policy.guard import (
+from comity.attestation.policy.nesting_guard import (
     PROBLEMS_MAX,
     EngineError,
     LintProblem,

@@ -16,7 +16,7 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
 from comity.attestation.policy.cedar_errors import ATTRIBUTES
-from comity.attestation.policy.domains import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
+from comity.attestation.policy.possible_values import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
 from comity.attestation.policy.rules import Action
 from comity.attestation.policy.text_positions import Expression, attribute, chain
 from comity.attestation.policy.vocabulary import (

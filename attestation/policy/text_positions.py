@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.policy.guard import RuleStatement, Token
+from comity.attestation.policy.nesting_guard import RuleStatement, Token
 from comity.attestation.policy.rules import ParsedRule
 
 Expression: TypeAlias = dict[str, Any]

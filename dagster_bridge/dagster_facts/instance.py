@@ -1,6 +1,6 @@
 """Everything of Dagster's instance, launchers and queue that the bridge uses and Dagster does not promise to keep.
 
-`internals` does the same for code locations, and `private_names` checks both. The functions here are the few actions on
+`internals` does the same for code locations, and `version_check` checks both. The functions here are the few actions on
 runs that the launcher and the coordinator need.
 """
 

@@ -1,6 +1,6 @@
 """The gates in Dagster's own functions, and everything of steps and definitions that has no public name.
 
-No public hook of Dagster runs before every step, so the function of each op is replaced in place. `private_names`
+No public hook of Dagster runs before every step, so the function of each op is replaced in place. `version_check`
 checks that Dagster has the names. Tests fail if a new Dagster uses them differently
 (tests/dagster_bridge/dagster_facts/test_canaries.py). Tested with Dagster 1.12.0 and 1.13.
 """
@@ -37,7 +37,7 @@ from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
 from dagster._core.storage.mem_io_manager import InMemoryIOManager
 from dagster._core.storage.upath_io_manager import UPathIOManager
 
-from comity.dagster_bridge.dagster_facts.private_names import (
+from comity.dagster_bridge.dagster_facts.version_check import (
     ATTACHED,
     DBT_VERSION,
     FAILING,

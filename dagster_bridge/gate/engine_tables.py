@@ -162,7 +162,7 @@ class EngineTables:
         self, context: StepExecutionContext, key: dg.AssetKey, target: Target, query: Query
     ) -> None:
         """Refuse a query that names the table of an asset which is not among its inputs. Its classes would be lost."""
-        from comity.steps.engines.statements import tables_read
+        from comity.steps.engines.query_parsing import tables_read
 
         graph, output_table = _whole_graph(context), self.table(context, key)
         same_connection: dict[str, Table] = {}

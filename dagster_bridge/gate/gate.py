@@ -83,10 +83,10 @@ from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import with_sources
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
+from comity.steps.node_access.launch_tickets import Requester, TicketFacts, authority, encoded_ticket
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment
-from comity.steps.node_access.requester import Requester, TicketFacts, authority, encoded_ticket
 from comity.steps.project_stores.enforceable import NO_ROWS
 from comity.steps.project_stores.kept_content import DataPlace
 

@@ -26,10 +26,10 @@ from comity.dagster_bridge.dagster_facts.internals import (
     remove_gate,
 )
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
-from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.reversibility import KeepsVersions, stores_of
 from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
+from comity.dagster_bridge.dagster_facts.version_check import check_dagster
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
@@ -48,9 +48,9 @@ from comity.steps.evidence.measurement import (
 )
 from comity.steps.evidence.sources import sources_form
 from comity.steps.node_access.attesting_client import own_device, with_device
+from comity.steps.node_access.launch_tickets import Requester, who_asks
 from comity.steps.node_access.node_place import NodePlace, chosen_place
 from comity.steps.node_access.preview_choice import PREVIEW
-from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.disk.local_paths import local_path
 

@@ -16,7 +16,7 @@ from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.node.client import NodeClient
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.storage.disk.local_paths import local_setting
-from comity.steps.storage.exchange.shared_locations import locations_setting
+from comity.steps.storage.exchange.settings import locations_setting
 from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import Slot, StoredVersion, WrittenFile

@@ -74,8 +74,8 @@ from comity.node.client.connections import HOME_VARIABLE
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
+from comity.steps.node_access.launch_tickets import authority
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of, node_place
-from comity.steps.node_access.requester import authority
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace

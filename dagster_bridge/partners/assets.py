@@ -28,7 +28,7 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange
-from comity.steps.storage.exchange.shared_locations import Locations, SharedLocations, shared_locations
+from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import FORMATS
 

@@ -16,7 +16,7 @@ from comity.dagster_bridge.partners.assets import client_and_place, newest_of_pa
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.node_place import is_local
-from comity.steps.storage.exchange.shared_locations import Locations, shared_locations
+from comity.steps.storage.exchange.settings import Locations, shared_locations
 from comity.steps.storage.port import FileError
 
 INTERVAL_S: Final = 30

@@ -47,7 +47,7 @@ from comity.dagster_bridge.projects.selection import (
     part_of,
     partition_lacking,
 )
-from comity.dagster_bridge.projects.tables import tables_of
+from comity.dagster_bridge.projects.table_discovery import tables_of
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError

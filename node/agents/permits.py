@@ -24,7 +24,7 @@ from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.request import Remedy, Request, permits_of
 from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Permitted
+from comity.node.client.runner_pipe import Permitted
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.service import Service

@@ -32,7 +32,7 @@ from comity.node.facts.sealing import is_sealed
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files, subject_indexes
 from comity.node.home.home import Home
-from comity.node.intents.work.keys import give
+from comity.node.intents.work.sealing_keys import give
 from comity.node.views.request_data import data_of
 from comity.protocol.bodies.execution import Actuation, Observation, ShareRelease
 from comity.protocol.bodies.governance import Credential

@@ -20,7 +20,7 @@ import trio
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import (
+from comity.node.client.runner_pipe import (
     Done,
     Job,
     Program,

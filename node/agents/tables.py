@@ -27,7 +27,7 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Described, Opened
+from comity.node.client.runner_pipe import Described, Opened
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here

@@ -29,7 +29,7 @@ from comity.node.client.agent_forms import (
 )
 from comity.node.client.forms import ExplainAnswer, StepAnswer, TermForm
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Done
+from comity.node.client.runner_pipe import Done
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import classes_held
 from comity.node.facts.assets import asset_id, named_here

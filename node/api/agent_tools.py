@@ -23,7 +23,7 @@ from comity.node.client import agent_forms as forms
 from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
 from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
+from comity.node.client.runner_pipe import Describe, Described, Done, Job, Parse, Permitted, Run
 from comity.node.facts.agents import read_and_write_patterns, requests_of
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.step_answers import PERMITTED

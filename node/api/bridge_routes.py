@@ -56,9 +56,9 @@ from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
     actuations,
     copies,
-    keys,
     out_of_date_versions,
     reported_refusals,
+    sealing_keys,
     verifications,
     withdrawal_periods,
 )
@@ -165,7 +165,7 @@ async def table_read(at: At, form: TableReadForm) -> Response:
 async def start(at: At, form: StartForm) -> Response:
     """Begin the work on one output."""
     await at.admit(form)
-    return await at.answer(lambda: keys.start(at.core, at.surroundings.home, form, at.sent_since()))
+    return await at.answer(lambda: sealing_keys.start(at.core, at.surroundings.home, form, at.sent_since()))
 
 
 @routes.post("/actuations", answer_named("ActuationAnswer"))

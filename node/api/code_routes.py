@@ -7,7 +7,7 @@ from starlette.responses import Response
 from comity.node.api.context import In, routes_for
 from comity.node.api.openapi import list_named
 from comity.node.client.code_forms import CodeForm
-from comity.node.views.code import keep_code, look_at_code, statements_listed
+from comity.node.views.checkout_code import keep_code, look_at_code, statements_listed
 
 routes = routes_for("reader")
 operator_routes = routes_for("operator")

@@ -18,9 +18,9 @@ from starlette.responses import Response
 from comity.node.agents.runners import Runners
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import FromRequest, Operations
-from comity.node.api.project_rules import ProjectRules
 from comity.node.api.request_coalition import core_knowing, core_named
 from comity.node.api.unavailable_coalitions import require_none_out
+from comity.node.api.unpublished_rules import ProjectRules
 from comity.node.api.worker_scope import require_within
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
@@ -37,7 +37,7 @@ from comity.node.home.worker_tokens import WorkerToken
 from comity.node.intents.runs.audit_mode_counting import AuditModeCounter
 from comity.node.intents.runs.launches import RefusedRepeats
 from comity.node.pooling.site import Site
-from comity.node.telemetry.metrics_facts import Facts
+from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.node.views import lineage as ancestry
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import DIGEST_BYTES

@@ -13,7 +13,7 @@ from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.service import Service
 from comity.node.facts.sealing import must_be_sealed
-from comity.node.intents.work import keys
+from comity.node.intents.work import sealing_keys
 from comity.node.messages.escaping import visible
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError
@@ -37,8 +37,10 @@ async def input_keys(at: At, form: KeysForm) -> Response:
     home = at.surroundings.home
     if form.to_check:
         worker = at.worker.name if at.worker is not None else ""
-        return json_answer(KeysAnswer([await at.service.call(keys.for_check, at.core, home, form, worker)]))
-    wanted = await at.service.call(keys.for_step, at.core, home, form)
+        return json_answer(
+            KeysAnswer([await at.service.call(sealing_keys.for_check, at.core, home, form, worker)])
+        )
+    wanted = await at.service.call(sealing_keys.for_step, at.core, home, form)
     answer = KeysAnswer(wanted.wrapped)
     for core, writer, request in wanted.requests:
         if writer in answer.waits_for:

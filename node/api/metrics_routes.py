@@ -13,9 +13,9 @@ import trio
 from prometheus_client import CONTENT_TYPE_LATEST
 
 from comity.node.api.access import Receive, Scope, Send, answer
-from comity.node.api.socket_server import open_port, serve
+from comity.node.api.http_server import open_port, serve
 from comity.node.client.problems import Problem
-from comity.node.telemetry.metrics_facts import Facts
+from comity.node.telemetry.metrics_at_scrape import Facts
 
 PATH: Final = "/metrics"
 CONNECTIONS_MAX: Final = 16

@@ -17,7 +17,7 @@ from comity.node.client.forms import VerificationForm, WithdrawalForm
 from comity.node.client.look_forms import LookForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import filing as steps
-from comity.node.intents.submissions import submit_record
+from comity.node.intents.submitted_records import submit_record
 from comity.node.intents.work import verifications
 from comity.node.views.withheld_values import withheld_page
 from comity.protocol.errors import DecodeError

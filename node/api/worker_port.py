@@ -14,14 +14,14 @@ import structlog
 import trio
 
 from comity.node.api.access import ApiAccess, App, Caller
-from comity.node.api.socket_server import open_port, serve
+from comity.node.api.http_server import open_port, serve
 from comity.node.client.problems import Problem
 from comity.node.clock import Clock
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import load_into, server_files
 from comity.node.home.worker_tokens import token_of
-from comity.node.telemetry.metrics_facts import Facts
+from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_values import date_of
 

@@ -22,7 +22,6 @@ from comity.node.audit import matters, rows_v1
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import RecordsById
 from comity.node.audit.completeness import derive_verdict
-from comity.node.audit.coverage import NAMED_MAX
 from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
 from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict
@@ -32,6 +31,7 @@ from comity.node.audit.row_counts import Tally
 from comity.node.audit.rows import Row, in_words
 from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
+from comity.node.audit.store_gaps import NAMED_MAX
 from comity.node.audit.tables import (
     UNPROVED,
     finish_row,

@@ -15,7 +15,6 @@ import msgspec
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.logs.witness import with_two_histories
-from comity.node.audit.coverage import NAMED_MAX, Coverage
 from comity.node.audit.folder import verified_bundle
 from comity.node.audit.log_files import (
     Keys,
@@ -33,6 +32,7 @@ from comity.node.audit.missing_rows import add_missing_rows
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
+from comity.node.audit.store_gaps import NAMED_MAX, Coverage
 from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
 from comity.node.audit.witnesses import confirm, read_witnesses
 from comity.node.store.history import Stored

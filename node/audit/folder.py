@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.bundling import Bundler

@@ -7,8 +7,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from comity.node.audit.coverage import Coverage
 from comity.node.audit.log_files import Mark
+from comity.node.audit.store_gaps import Coverage
 from comity.node.audit.timeline import Doubt, Event, Part
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Epoch

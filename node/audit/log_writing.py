@@ -17,7 +17,6 @@ from comity.attestation.logs.tree import subtrees_between
 from comity.attestation.logs.witness import TWO_HISTORIES
 from comity.node.audit.completeness import Prunings, controls_among
 from comity.node.audit.continuity import EarlierReport
-from comity.node.audit.coverage import check_own
 from comity.node.audit.log_files import (
     HEADERS,
     OBSERVATIONS,
@@ -35,6 +34,7 @@ from comity.node.audit.log_files import (
 from comity.node.audit.matters import LOOKED_BACK_S, intent_behind
 from comity.node.audit.sources import Sources
 from comity.node.audit.statement import Audit
+from comity.node.audit.store_gaps import check_own
 from comity.node.audit.timeline import is_of_timeline
 from comity.node.client.audit_forms import Checkpointed
 from comity.node.store.history import Stored, heading_of

@@ -12,7 +12,7 @@ from datetime import date, timedelta
 from importlib.resources import files
 from typing import Final
 
-from comity.node.audit.frozen_text import visible_on_page
+from comity.node.audit.csv_escaping import cell_of
 from comity.node.audit.headline import (
     Headline,
     attributed,
@@ -24,9 +24,9 @@ from comity.node.audit.headline import (
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.row_counts import TOTALS, Tally
 from comity.node.audit.rows import OUTCOMES, Row
-from comity.node.audit.sheets import cell_of
 from comity.node.audit.statement import Audit
 from comity.node.audit.templates import Demand
+from comity.node.audit.unicode_escapes import visible_on_page
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.writing.toml_values import date_of
 

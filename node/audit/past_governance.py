@@ -8,7 +8,7 @@ from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.policy.rules import compile_rules
-from comity.node.audit.frozen_text import without_new_characters
+from comity.node.audit.unicode_escapes import without_new_characters
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Credential, Epoch, Policy

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from comity.node.audit.csv_escaping import cell_of
 from comity.node.audit.out_of_date_versions import OldVersions
 from comity.node.audit.row_filter import Question
 from comity.node.audit.rows import OUTCOMES, Row
-from comity.node.audit.sheets import cell_of
 from comity.node.audit.templates import Demand, templates
 from comity.protocol.writing.toml_values import date_of
 

@@ -13,9 +13,9 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.offline import OnProgress
 from comity.node.audit.bundling import Bundler
-from comity.node.audit.coverage import Coverage, check_votes, uncovered
 from comity.node.audit.folder import ROOTS, Statement, sign
 from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.store_gaps import Coverage, check_votes, uncovered
 from comity.node.client import NodeError
 from comity.node.client.audit_forms import AuditClient, Checkpointed, VotesChecked
 from comity.node.coalition.founding import certificate_for

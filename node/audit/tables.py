@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
+from comity.node.audit.csv_escaping import MARK, line_of
 from comity.node.audit.folder import decoded, wrong
 from comity.node.audit.rows import OUTCOMES, Row, in_words
-from comity.node.audit.sheets import MARK, line_of
 from comity.node.audit.statement import LINES, Audit
 from comity.node.client.plain_values import plain
 from comity.node.store.history import Stored

@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
+from comity.node.audit.csv_escaping import MARK, line_of
 from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
 from comity.node.audit.matters import READ_MAX, id_of
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.sheets import MARK, line_of
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import History, Stored
 from comity.protocol.bodies.execution import Actuation, Intent

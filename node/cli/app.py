@@ -55,7 +55,7 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-# The help of a group lists its commands in this order. `terminal/overview.py` orders those of `comity` itself.
+# The help of a group lists its commands in this order. `terminal/command_list.py` orders those of `comity` itself.
 for module in (node_status, node_backup, node_doctor, node_prune):
     node.app.add_typer(module.app)
 for module in (coalition_invite, coalition_changes, coalition_proposals):

@@ -53,7 +53,7 @@ def reach_of(home: Home) -> Reach:
 
 
 def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
-    from comity.node.coalition.view import bodies_missing, policies_of
+    from comity.node.coalition.epoch_view import bodies_missing, policies_of
 
     if file.coalition is None or not file.epochs or bodies_missing(file, file.epochs[-1]):
         raise ConfigError(f"{home.coalition} lacks the policies of its epoch")

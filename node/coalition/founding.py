@@ -22,7 +22,7 @@ from comity.attestation.authority.epochs import (
     signers_missing,
 )
 from comity.attestation.authority.signing import ED25519, add_signature, key_id
-from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import ENGINES, engine_id, vectors_digest
 from comity.attestation.policy.rules import rule_beyond
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from comity.attestation.bundles.roots import parse_roots
-from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.nesting_guard import LintProblem
 from comity.node.client.governance_forms import DraftForm
 from comity.node.coalition.policy_file_keys import (
     WANTED,

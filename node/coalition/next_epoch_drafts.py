@@ -12,7 +12,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.epochs import BALLOT_KEYS
 from comity.attestation.authority.signing import Signer, add_signature, key_id
-from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import ENGINES, engine_id, vectors_digest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.founding import (
@@ -26,8 +26,8 @@ from comity.node.coalition.founding import (
     write_epoch,
 )
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.home.devices import Device
 from comity.node.home.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
+from comity.node.home.signing_devices import Device
 from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
 from comity.protocol.deciding.editions import Edition, engine_for
 from comity.protocol.errors import ConfigError

@@ -23,7 +23,7 @@ from comity.attestation.machines.next_epoch import (
     Draft,
     proposal_of,
 )
-from comity.attestation.policy.guard import read_statements
+from comity.attestation.policy.nesting_guard import read_statements
 from comity.node.client.governance_forms import ProposalForm
 from comity.node.client.problems import Refused
 from comity.node.coalition.founding import signers_of

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.policy.domains import TextDomain
 from comity.attestation.policy.lint import names_in_rules
+from comity.attestation.policy.possible_values import TextDomain
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
 from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from

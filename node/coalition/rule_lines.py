@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.nesting_guard import LintProblem
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import examine
 from comity.node.client.problems import first_of

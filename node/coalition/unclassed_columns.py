@@ -10,8 +10,8 @@ from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
 from comity.node.client.problems import first_of
-from comity.node.coalition.governance_dbt import Entries
 from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.policy_dbt_comparison import Entries
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.signing import key_id
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.machines.holdings import Holdings
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from comity.attestation.policy.guard import LintProblem
+from comity.attestation.policy.nesting_guard import LintProblem
 from comity.protocol.writing.toml_document import Key, TomlDocument
 
 FileWarning = dict[str, Any]

@@ -13,7 +13,7 @@ from typing import Generic, Self, TypeVar
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
-from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
+from comity.attestation.machines.ticket_runs import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import HomeCoalition, Part
 from comity.node.client.problems import Refused
 from comity.node.clock import Clock

@@ -41,7 +41,7 @@ from comity.node.client.forms import RefusalForm
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_unharmed
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.code_notes import file_statement, offer_statements, statements_for
+from comity.node.core.code_statements import file_statement, offer_statements, statements_for
 from comity.node.core.crossings import crossed_into, key_of, rows_kept_from
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity

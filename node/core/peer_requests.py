@@ -14,7 +14,7 @@ from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
 from comity.node.core.challenges import challenge_for
-from comity.node.core.code_notes import offer_lacking
+from comity.node.core.code_statements import offer_lacking
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing

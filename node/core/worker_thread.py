@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 import outcome
 import trio
 
-from comity.attestation.policy.guard import STACK_BYTES, adopt_deep_stack
+from comity.attestation.policy.nesting_guard import STACK_BYTES, adopt_deep_stack
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.node.coalition.proposed_rules import MadeTable
+from comity.node.coalition.initial_policy import MadeTable
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import (

@@ -18,7 +18,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import author_of, classes_held, statements_by_person, why_not_counted
 from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code import detailed_needs
+from comity.node.facts.code_reviews import detailed_needs
 from comity.node.facts.intent_status import is_open, partner_view
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.execution import Intent, Observation

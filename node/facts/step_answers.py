@@ -29,7 +29,7 @@ from comity.node.core.intent_state import decode_state
 from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.class_obligations import keyed_obligations
-from comity.node.facts.code import ASSETS_TOLD_MAX, detailed_needs
+from comity.node.facts.code_reviews import ASSETS_TOLD_MAX, detailed_needs
 from comity.node.facts.declined_approvals import declined, declined_causes
 from comity.node.facts.evidence import is_aging
 from comity.node.facts.intent_status import mode_of

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from comity.gossip.tcp_connection import Connect, ProxyError, direct_or_proxied, tunnel
+from comity.gossip.http_proxy import Connect, ProxyError, direct_or_proxied, tunnel
 from comity.node.home.config import Config
 from comity.node.home.tokens import read_secret
 from comity.node.host.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for

@@ -1,7 +1,7 @@
 """One request to a PKCS#11 token, as a process of its own: a call of a vendor's library may hang or crash.
 
-`devices` runs this file. The request is JSON on the standard input. The answer is the last line of the output: a public
-key, a signature, `needs_pin`, or a sentence under `wrong` or `gone`.
+`signing_devices` runs this file. The request is JSON on the standard input. The answer is the last line of the output:
+a public key, a signature, `needs_pin`, or a sentence under `wrong` or `gone`.
 """
 
 from __future__ import annotations

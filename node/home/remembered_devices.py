@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from comity.node.client.local_node import state_folder
-from comity.node.home.devices import Device
 from comity.node.home.home import Home
 from comity.node.home.private_files import read_file, write_file
+from comity.node.home.signing_devices import Device
 from comity.node.messages.escaping import visible_word
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError

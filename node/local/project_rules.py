@@ -20,8 +20,8 @@ from comity.node.coalition.governance_files import (
     read_policies,
     read_taxonomy,
 )
+from comity.node.coalition.initial_policy import TAXONOMY_FILE
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.home.home import Home
 from comity.node.home.private_files import write_file
 from comity.node.maintenance.joining import join_coalition

@@ -11,27 +11,27 @@ import msgspec
 
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.client.audit_mode_file import read_observed
 from comity.node.client.key_forms import ciphers
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import ballot_key_of
 from comity.node.coalition.verifying import verified
-from comity.node.coalition.view import policies_of
 from comity.node.home.config import Config, read_config
-from comity.node.home.copy_notes import Note
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.private_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
 from comity.node.home.sealing_secrets import files_for_backup, sealing_secret
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
+from comity.node.home.wildcard_copies import Note
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.key_renewal import has_dropped_key
 from comity.node.messages.escaping import word

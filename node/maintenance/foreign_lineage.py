@@ -12,8 +12,8 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.home.config import read_config
-from comity.node.home.devices import KeyName
 from comity.node.home.home import Home
+from comity.node.home.signing_devices import KeyName
 from comity.node.signing.hand import Hand, now
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.bodies.execution import Actuation, Observation

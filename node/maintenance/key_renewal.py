@@ -26,7 +26,6 @@ from comity.node.client import NodeError, NodeNotRunningError
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, certify, epoch_of, with_node
-from comity.node.home.devices import KeyName
 from comity.node.home.home import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import (
     SEED_BYTES,
@@ -38,6 +37,7 @@ from comity.node.home.keystore import (
     write_companion,
 )
 from comity.node.home.private_files import write_file
+from comity.node.home.signing_devices import KeyName
 from comity.node.maintenance.disk_set_back import note_set_back
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.signing.counterparts import hands_of, known_records, revoked_by

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from comity.node.home.devices import KeyName
 from comity.node.home.keystore import load_holder_key
+from comity.node.home.signing_devices import KeyName
 from comity.node.maintenance.key_renewal import held_credentials, signed_again
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revocation_of

@@ -16,9 +16,9 @@ from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import CERTIFICATE_DAYS, draft_genesis, sign_draft
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.verifying import require_joinable
-from comity.node.home.devices import KeyName
 from comity.node.home.home import Home
 from comity.node.home.keystore import Passphrase
+from comity.node.home.signing_devices import KeyName
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.maintenance.new_home import NewHome, make_home
 from comity.node.signing.credentials import CredentialOptions, sign_credential

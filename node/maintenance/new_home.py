@@ -10,7 +10,6 @@ from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.home.address import is_local, listen_address
 from comity.node.home.config import Config, write_config
-from comity.node.home.devices import Device, KeyName, key_place
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home, write_observed
 from comity.node.home.keystore import (
     Passphrase,
@@ -22,6 +21,7 @@ from comity.node.home.keystore import (
     write_companion,
 )
 from comity.node.home.remembered_devices import remember
+from comity.node.home.signing_devices import Device, KeyName, key_place
 from comity.node.home.tokens import make_tokens
 from comity.node.maintenance.own_address import card_addresses
 from comity.protocol.bodies.governance import PublicKey

@@ -1,4 +1,4 @@
 """Tells people and programs that something is new: open pages, and the webhook.
 
-Begin with `watch`, which sees it; `notifications` decides who is told.
+Begin with `change_polling`, which sees it; `notifications` decides who is told.
 """

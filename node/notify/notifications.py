@@ -20,7 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.intent_status import is_open, standing_of
 from comity.node.home.config import Config
-from comity.node.notify.watch import Watch
+from comity.node.notify.change_polling import Watch
 from comity.node.notify.webhook import Webhook
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list

@@ -24,9 +24,9 @@ from starlette.types import Receive, Scope, Send
 from comity.node.agents.runners import Runners
 from comity.node.api.app import application
 from comity.node.api.context import PageRole, fetch_lineage, id_of, in_turns, json_answer
+from comity.node.api.http_server import open_port, serve
 from comity.node.api.operations import Operations
 from comity.node.api.request_coalition import cores_knowing
-from comity.node.api.socket_server import open_port, serve
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
 from comity.node.core.agent_sql import statement_shown
@@ -34,8 +34,8 @@ from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.approvers import approvals_by, credential_rows
 from comity.node.home.oidc_client import RETURN_PATH, Provider
-from comity.node.intents.submissions import submit_record
-from comity.node.notify.watch import Watch
+from comity.node.intents.submitted_records import submit_record
+from comity.node.notify.change_polling import Watch
 from comity.node.page import views as page_views
 from comity.node.page.access import LOGIN, PageAccess, PageOrigin
 from comity.node.page.ancestors import ancestors

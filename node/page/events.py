@@ -10,7 +10,7 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api.access import Receive, Scope, Send
-from comity.node.notify.watch import Watch
+from comity.node.notify.change_polling import Watch
 
 BEAT_S: Final = 15.0
 """Seconds after which a comment is sent if nothing is new. So a stream whose page is gone ends."""

@@ -13,10 +13,10 @@ from comity.node.client.problems import Refused
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import credentials_for, entitled, entitlements
-from comity.node.facts.code import review_helps
+from comity.node.facts.code_reviews import review_helps
 from comity.node.facts.declined_approvals import classes_wanted
+from comity.node.facts.held_run_signers import signable
 from comity.node.facts.intent_status import inputs_shown, newest_decision
-from comity.node.facts.run_signing import signable
 from comity.node.messages.catalogue import pages
 from comity.node.messages.commands import NEED_COALITION
 from comity.node.messages.escaping import word

@@ -23,7 +23,7 @@ from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copy_status import copy_request, reason_of
 from comity.node.clearance.request import Remedy
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.runner_forms import MakeAnswer, Recall
+from comity.node.client.runner_pipe import MakeAnswer, Recall
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import start_of_day
 from comity.node.facts.assets import governance_in

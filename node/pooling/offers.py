@@ -14,7 +14,7 @@ from comity.node.agents.tables import Table, newest_table, require_usable
 from comity.node.client.forms import StepForm
 from comity.node.client.pool_forms import OfferForm
 from comity.node.client.problems import Refused, first_of
-from comity.node.client.runner_forms import OfferedData
+from comity.node.client.runner_pipe import OfferedData
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in, governs

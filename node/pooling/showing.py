@@ -22,7 +22,7 @@ from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import Request
 from comity.node.client.pool_forms import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import Done
+from comity.node.client.runner_pipe import Done
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.questions import own_asset, own_versions, questions
 from comity.node.facts.versions import held_version

@@ -20,7 +20,7 @@ from comity.attestation.machines.pooling import OfferRecord, QuestionRecord, tab
 from comity.node.agents.runners import POOL, Runners
 from comity.node.client.pool_forms import OfferChange, OfferForm, OwnOffer
 from comity.node.client.problems import Refused
-from comity.node.client.runner_forms import CheckOffer, Done, MakeAnswer, Remember
+from comity.node.client.runner_pipe import CheckOffer, Done, MakeAnswer, Remember
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_EVERY_S, Service
 from comity.node.facts.questions import own_asset, own_versions, why_not_taken

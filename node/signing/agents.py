@@ -20,8 +20,8 @@ from comity.attestation.authority.credentials import widened
 from comity.node.client import NotFoundError
 from comity.node.client.agent_forms import AgentCredential
 from comity.node.clock import DAY_S
-from comity.node.home.devices import KeyName
 from comity.node.home.keystore import author_from_key
+from comity.node.home.signing_devices import KeyName
 from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now
 from comity.node.signing.known_names import known_names

@@ -21,9 +21,9 @@ from comity.attestation.authority.credentials import widened
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S, HOUR_S
-from comity.node.home.devices import KeyName
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import companion, load_holder_key
+from comity.node.home.signing_devices import KeyName
 from comity.node.messages.validation_errors import misfit
 from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now, whole_subject
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation

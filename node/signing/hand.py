@@ -19,11 +19,11 @@ from comity.node.clock import SystemClock
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.home.config import Config, read_config
-from comity.node.home.devices import Device, KeyName, key_place
 from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY, Home, find_home
 from comity.node.home.keystore import Passphrase, author_from_key, companion, load_public
 from comity.node.home.private_files import PUBLIC, read_file, write_file
 from comity.node.home.remembered_devices import recalled, remembered, salt_secret
+from comity.node.home.signing_devices import Device, KeyName, key_place
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX

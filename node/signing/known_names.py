@@ -154,7 +154,7 @@ def names_of_file(file: CoalitionFile) -> KnownNames | None:
     Nothing is verified, because the names only serve for warnings.
     """
     # Most commands get the names from the node.
-    from comity.node.coalition.view import policies_of, taxonomy_of
+    from comity.node.coalition.epoch_view import policies_of, taxonomy_of
 
     if not file.epochs:
         return None

@@ -15,7 +15,7 @@ from typing import Any, Final
 from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
-from comity.node.home.devices import KeyName
+from comity.node.home.signing_devices import KeyName
 from comity.node.home.worker_tokens import list_tokens, revoke
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import sign_revocation

@@ -10,14 +10,14 @@ from typing import Any, Final, Literal
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.plain_values import plain
 from comity.node.clock import DAY_S
+from comity.node.coalition.epoch_view import policies_of, taxonomy_of
 from comity.node.coalition.founding import epoch_of, require_known_rules
 from comity.node.coalition.governance_files import read_rules
-from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.home.private_files import read_file
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, now

@@ -1,8 +1,8 @@
 """The metrics of a node for Prometheus: one registry for each node.
 
-Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_facts`). Labels
-are words of the protocol or names of members and coalitions, so their number is limited. A record's id, a path or a
-text is never a label. `metrics_catalogue` has the meaning and the labels of each series.
+Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_at_scrape`).
+Labels are words of the protocol or names of members and coalitions, so their number is limited. A record's id, a path
+or a text is never a label. `metrics_catalogue` has the meaning and the labels of each series.
 """
 
 from __future__ import annotations

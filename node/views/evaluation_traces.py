@@ -28,7 +28,7 @@ from comity.attestation.machines.voter import vote_body
 from comity.node.client.plain_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.code import statement_row
+from comity.node.facts.code_reviews import statement_row
 from comity.node.facts.intent_status import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown

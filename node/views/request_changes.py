@@ -9,7 +9,7 @@ from comity.attestation.judgement.case import Governance
 from comity.node.client.code_forms import AssetCode
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import approvals_of, author_of, why_not_counted
-from comity.node.facts.code import changes_between, code_of_intent
+from comity.node.facts.code_reviews import changes_between, code_of_intent
 from comity.node.facts.intent_status import governance_at
 from comity.node.views import request_words as words
 from comity.node.views.request_data import Data, data_read

@@ -15,8 +15,8 @@ import msgspec
 
 from comity.attestation.judgement.case import Case, Governance, Judgement
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
-from comity.attestation.judgement.explain import merge_assumed, supposing
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lifting_needs import merge_assumed, supposing
 from comity.attestation.machines.records_for_ask import chain_of
 from comity.attestation.policy.releases import releasable
 from comity.node.core.core import CoalitionCore

@@ -28,7 +28,7 @@ from comity.node.facts.record_lookup import target_of
 from comity.node.facts.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
-from comity.node.views.keys import KeyHolders
+from comity.node.views.key_holders import KeyHolders
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition, Vote
 from comity.protocol.bodies.governance import Credential

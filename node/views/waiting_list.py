@@ -15,7 +15,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code import ASSETS_TOLD_MAX, detailed_needs, left_unreviewed, review_helps
+from comity.node.facts.code_reviews import ASSETS_TOLD_MAX, detailed_needs, left_unreviewed, review_helps
 from comity.node.facts.declined_approvals import partner_intent_view
 from comity.node.facts.held_run_lookup import HeldRun, HeldStep, held_runs
 from comity.node.facts.intent_status import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of

@@ -35,7 +35,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.code import detailed_needs, statement_row
+from comity.node.facts.code_reviews import detailed_needs, statement_row
 from comity.node.facts.held_run_lookup import HeldRun, held_run, held_runs
 from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
-from comity.node.client.runner_forms import Done, Opened, Permitted
+from comity.node.client.runner_pipe import Done, Opened, Permitted
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.deciding.replaced_values import Replaced

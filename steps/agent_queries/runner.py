@@ -32,7 +32,7 @@ from comity.node.client import (
     ReadForm,
 )
 from comity.node.client.look_forms import Look
-from comity.node.client.runner_forms import (
+from comity.node.client.runner_pipe import (
     Describe,
     Done,
     Job,
@@ -46,9 +46,9 @@ from comity.node.client.runner_forms import (
 from comity.node.subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
+from comity.steps.agent_queries.approver_preview import preview_result
 from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadError
-from comity.steps.agent_queries.projects import Project
-from comity.steps.agent_queries.result_rows import preview_result
+from comity.steps.agent_queries.project_loading import Project
 from comity.steps.agent_queries.sources import Source, WantedPartition, sources_at
 from comity.steps.agent_queries.table_schema import types_of
 from comity.steps.course.errors import StepError

@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
 from comity.node.client.look_forms import Look, Stored
-from comity.node.client.runner_forms import Opened, RunnerSettings
+from comity.node.client.runner_pipe import Opened, RunnerSettings
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted

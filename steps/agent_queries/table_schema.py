@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm
-from comity.node.client.runner_forms import Described
+from comity.node.client.runner_pipe import Described
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ColumnTypes
 from comity.steps.agent_queries.sandbox_types import selection, type_shown

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.adapters.other import Other
+from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.adapters.postgresql import PostgreSQL
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.port import Engine

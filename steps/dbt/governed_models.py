@@ -24,8 +24,8 @@ from comity.steps.dbt.plan import BuiltModel, Plan, Results, open_private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
 from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.restricting import without_small_groups
-from comity.steps.engines.statistics import clear_statistics
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.permits.checking import excess_of

@@ -3,10 +3,10 @@
 - `table`: the public `Table` and `Query`.
 - `port`: the questions to an engine. `adapters/` answers them, and `connections` finds the adapter for a connection.
 - `restricting`: the permitted part of a query. It is the only code that restricts in SQL.
-- `statements`, `lost_classes`: whether SQL only reads, and the classes that follow through it.
+- `query_parsing`, `lost_classes`: whether SQL only reads, and the classes that follow through it.
 - `contents`: the digest of a table, and its check against a permit. `reading`: its verified rows, in memory.
 - `publishing`: Comity writes a query's table. `step_written_tables`: a step writes its table, and Comity only checks.
-- `statistics`: removes withheld values from PostgreSQL's samples, after either.
+- `postgresql_statistics`: removes withheld values from PostgreSQL's samples, after either.
 
 Spec: docs/spec/table.md section 6.
 """

@@ -14,9 +14,9 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
+from comity.steps.engines.postgresql_statistics import clear_statistics
+from comity.steps.engines.query_parsing import as_rows
 from comity.steps.engines.restricting import RestrictedQuery, restrict_query, withheld_report
-from comity.steps.engines.statements import as_rows
-from comity.steps.engines.statistics import clear_statistics
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, replaced_names

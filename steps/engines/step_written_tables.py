@@ -16,7 +16,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
 from comity.steps.engines.port import Engine
-from comity.steps.engines.statistics import clear_statistics
+from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import excess_of
 from comity.steps.permits.column_names import any_case, named

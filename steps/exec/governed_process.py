@@ -41,15 +41,15 @@ from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.child_processes import run_command
-from comity.steps.exec.measurement import ProcessMeasurement, measure_process, unreviewable
-from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
+from comity.steps.exec.command_measurement import ProcessMeasurement, measure_process, unreviewable
+from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import prepare_file, work_folder
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.launch_tickets import authority
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import preview_of
-from comity.steps.node_access.requester import authority
 from comity.steps.permits.column_names import changes_of_columns
 from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole

@@ -53,9 +53,9 @@ from comity.steps.course.errors import (
 )
 from comity.steps.evidence.measurement import measure_code, measure_context, own_distributions
 from comity.steps.node_access.governed_assets import governed_at
+from comity.steps.node_access.launch_tickets import who_asks
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.requester import who_asks
 from comity.steps.pooling import recording
 from comity.steps.pooling.compiler import CompiledQuestion, compile_question
 from comity.steps.pooling.result_table import ResultTable, require_runs, result_table

@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, Figure, Group, Plan, QuestionError
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling.key_sql import group_of, key_or_measure, suggestion, where_of
+from comity.steps.pooling.group_and_filter_sql import group_of, key_or_measure, suggestion, where_of
 from comity.steps.pooling.sql_tokens import TOO_DEEP
 from comity.steps.pooling.sql_tree import ALL, Node, Select, read_select, require_small
 from comity.steps.tables.duckdb_types import quoted

@@ -44,7 +44,7 @@ from comity.protocol.pooling.merging import (
 from comity.protocol.pooling.terms import Column
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.pooling.compiler import CompiledQuestion, Statistic
-from comity.steps.pooling.key_sql import key_or_measure
+from comity.steps.pooling.group_and_filter_sql import key_or_measure
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
 from comity.steps.pooling.sql_tree import Node
 from comity.steps.storage.disk.file_system import copy_rights

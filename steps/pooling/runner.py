@@ -28,7 +28,7 @@ from comity.node.client import (
     StepForm,
     TermForm,
 )
-from comity.node.client.runner_forms import (
+from comity.node.client.runner_pipe import (
     CheckOffer,
     Done,
     Job,

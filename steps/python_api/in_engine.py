@@ -18,8 +18,8 @@ from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.publishing import PublishResult, publish, require_publishable
+from comity.steps.engines.query_parsing import tables_read
 from comity.steps.engines.reading import loaded_as, some_rows
-from comity.steps.engines.statements import tables_read
 from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput

@@ -36,9 +36,9 @@ from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
 from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
-from comity.steps.node_access.requester import TicketFacts, authority, encoded_ticket, who_asks
 from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place_base import Place

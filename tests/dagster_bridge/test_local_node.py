@@ -20,9 +20,9 @@ from dagster._generate import generate_project
 
 from comity import step
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
-from comity.dagster_bridge.projects.tables import tables_of
+from comity.dagster_bridge.projects.table_discovery import tables_of
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
-from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
+from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import end_processes, start_process
 from comity.node.launching.dagster_webserver import Launch

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
 from demo_main.officer import browser_program

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from comity.attestation.machines.requester import AskAgain
-from comity.attestation.policy.guard import on_deep_stack
+from comity.attestation.policy.nesting_guard import on_deep_stack
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.bodies.outcome import indices_of

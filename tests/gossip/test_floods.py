@@ -7,9 +7,15 @@ from typing import Any
 import pytest
 import trio
 
-from comity.gossip import handshakes
+from comity.gossip import handshake_rates
 from comity.gossip.guests import guest_key
-from comity.gossip.handshakes import HANDSHAKES_BURST, HANDSHAKES_PER_S, SOURCES_MAX, TRIES_MAX, HandshakeGate
+from comity.gossip.handshake_rates import (
+    HANDSHAKES_BURST,
+    HANDSHAKES_PER_S,
+    SOURCES_MAX,
+    TRIES_MAX,
+    HandshakeGate,
+)
 from comity.gossip.libp2p_guests import visit
 from comity.gossip.libp2p_host import ACCEPT_PAUSE_S, ACCEPTS_MAX, HANDSHAKE_BYTES_MAX, READ_COST_BYTES
 from comity.gossip.transport import Peer, parse_address
@@ -41,7 +47,7 @@ def test_the_gate_remembers_a_bounded_number_of_addresses_and_a_network_of_ipv6_
         gate.admits(f"2001:db8:{number:x}::1")
         gate.note_member(f"2001:db9:{number:x}::1")
     assert len(gate._tries) <= SOURCES_MAX
-    assert len(gate._members) == handshakes.PEERS_MAX
+    assert len(gate._members) == handshake_rates.PEERS_MAX
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from structlog.testing import capture_logs
 from api_calls import equip, make, step, submit
 from comity.gossip.transport import Handler
 from comity.node import upkeep
-from comity.node.api.socket_server import open_socket
+from comity.node.api.http_server import open_socket
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition

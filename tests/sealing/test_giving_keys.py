@@ -12,7 +12,7 @@ from comity.node.clearance import table as clearance
 from comity.node.clearance.request import Remedy, UnmetCondition
 from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
 from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
-from comity.node.intents.work import keys
+from comity.node.intents.work import sealing_keys
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.exchange.frames import KeysFrame
@@ -37,13 +37,13 @@ def here():
 @pytest.fixture
 def asked(monkeypatch):
     """The requests of partners, each with a function that puts it to the writer again."""
-    seen, answer = [], keys.for_peer
+    seen, answer = [], sealing_keys.for_peer
 
     def for_peer(core, home, request):
         seen.append((request, lambda changed: answer(core, home, changed)))
         return answer(core, home, request)
 
-    monkeypatch.setattr(keys, "for_peer", for_peer)
+    monkeypatch.setattr(sealing_keys, "for_peer", for_peer)
     return seen
 
 
@@ -186,7 +186,7 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
 
 
 def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
-    study, for_step = sealed_study(here), keys.for_step
+    study, for_step = sealed_study(here), sealing_keys.for_step
     version = bytes.fromhex(study.release())
     study.pool()
     before = study.holders()
@@ -199,7 +199,7 @@ def test_only_the_writer_of_a_version_says_who_got_its_key(here, monkeypatch):
         assert not core.publish([record], [NORTH], durable=True).rejected
         return for_step(core, *rest)
 
-    monkeypatch.setattr(keys, "for_step", lie)
+    monkeypatch.setattr(sealing_keys, "for_step", lie)
     study.pool()
     eventually(lambda: len(study.north.records("study", "share_release")) == 3)
     assert study.holders() == before

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.bundles import engine as engine_module
-from comity.attestation.bundles.engine import results_digest, vectors
+from comity.attestation.bundles import engine_ids as engine_module
+from comity.attestation.bundles.engine_ids import results_digest, vectors
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import case_of, differences, read_unpinned
 from comity.attestation.judgement.case import Fault

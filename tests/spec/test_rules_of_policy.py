@@ -14,8 +14,8 @@ import pytest
 from comity.attestation.machines.voter import AskArrived, Decline
 from comity.attestation.policy import engine as policy_engine
 from comity.attestation.policy.engine import PolicyFault, evaluate
-from comity.attestation.policy.guard import STACK_BYTES, read_statements
 from comity.attestation.policy.lint import lint
+from comity.attestation.policy.nesting_guard import STACK_BYTES, read_statements
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.outcome import Mode, Outcome
 from comity.protocol.errors import DecodeError

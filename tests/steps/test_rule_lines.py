@@ -15,7 +15,7 @@ from agents import agent, serving
 from comity.node.cli.membership.inviting import Founding
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
-from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
+from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
 from comity.node.coalition.rule_lines import PERSONAL_RULE
 from comity.node.coalition.scripted_tables import scripted_tables
 from comity.protocol.deciding.editions import Edition

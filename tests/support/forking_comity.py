@@ -35,7 +35,7 @@ _NEEDED: Final = (
     "comity.gossip.libp2p_gossip",
     "comity.node.api.app",
     "comity.node.cli",
-    "comity.node.cli.membership.invited",
+    "comity.node.cli.membership.joining_by_code",
     "comity.node.cli.membership.inviting",
     "comity.node.run",
     "comity.node.signing.hand",
@@ -155,8 +155,8 @@ def _go_on(words: Sequence[str], environment: Mapping[str, str]) -> None:
 
 def _know_engines() -> None:
     """Compute the ids of the engines, which every node needs. The thread has ended before anything is forked."""
-    from comity.attestation.bundles.engine import ENGINES
-    from comity.attestation.policy.guard import STACK_BYTES, adopt_deep_stack
+    from comity.attestation.bundles.engine_ids import ENGINES
+    from comity.attestation.policy.nesting_guard import STACK_BYTES, adopt_deep_stack
 
     def compute() -> None:
         adopt_deep_stack()

@@ -18,7 +18,7 @@ from comity.attestation.policy.engine import (
     adopt_deep_stack,
     evaluate,
 )
-from comity.attestation.policy.guard import TEXT_BYTES_MAX, on_deep_stack, read_statements
+from comity.attestation.policy.nesting_guard import TEXT_BYTES_MAX, on_deep_stack, read_statements
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.encoding import encode

@@ -27,7 +27,7 @@ from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.code import AssetSource, CodeSelection, StatementOptions
+    from comity.node.signing.code_reviews import AssetSource, CodeSelection, StatementOptions
     from comity.node.signing.hand import Hand
 
 app = new_app("code", "Review code, sign as its author, and show who did.")
@@ -101,7 +101,7 @@ def review(
 
     If a request waits with other code than the checkout has, the command says so before it asks.
     """
-    from comity.node.signing.code import CodeSelection, StatementOptions, forge_parameters
+    from comity.node.signing.code_reviews import CodeSelection, StatementOptions, forge_parameters
 
     forge = forge_parameters(forge_author or [], forge_reviewer or [], revision)
     signing = StatementOptions("reviewed", key, credential, days, tuple(author or ()), forge, out)
@@ -127,7 +127,7 @@ def author(
     Code counts as an agent's unless a person of its organization has signed as its author, and no agent has. An author
     cannot review that code.
     """
-    from comity.node.signing.code import CodeSelection, StatementOptions
+    from comity.node.signing.code_reviews import CodeSelection, StatementOptions
 
     signing = StatementOptions("authored", key, credential, days, out=out)
     _sign(at, at.hand(passphrase_file), CodeSelection(names, checkout, file or [], words), signing, yes=yes)
@@ -136,7 +136,7 @@ def author(
 def _sign(
     at: CommonOptions, hand: Hand, chosen: CodeSelection, signing: StatementOptions, *, yes: bool
 ) -> None:
-    from comity.node.signing.code import plan_of, sign
+    from comity.node.signing.code_reviews import plan_of, sign
 
     plan = plan_of(hand, chosen, signing)
     if not at.as_json:
@@ -183,7 +183,7 @@ def show_code(
 
     Without a node, the command shows only the digests and the files of the checkout.
     """
-    from comity.node.signing.code import CodeSelection, pieces_shown
+    from comity.node.signing.code_reviews import CodeSelection, pieces_shown
 
     pieces = pieces_shown(at.hand(), CodeSelection(names, checkout, file or [], words))
     show([piece.look for piece in pieces], at.as_json, lambda out: _say_code(out, pieces))
@@ -250,7 +250,7 @@ def withdraw(
     The records that one command has signed for the same pattern are withdrawn together, in all coalitions. Past
     decisions stay valid, but a permit that needed the review cannot be started any more.
     """
-    from comity.node.signing.code import take_back
+    from comity.node.signing.code_reviews import take_back
 
     done, left = take_back(at.hand(passphrase_file), record, key, credential, out)
     lines = [f"Withdrew {', '.join(map(short, row['withdrawn']))} by {row['record']}" for row in done]

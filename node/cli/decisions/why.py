@@ -1,6 +1,6 @@
 """`comity why`: the reasons for a state, and who can fix it.
 
-`why_answer` has the first line, and `why_subject` the decisions about one person.
+`why_first_line` has the first line, and `why_subject` the decisions about one person.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from comity.node.cli.decisions.intent_words import (
     say_ways,
     slots_of,
 )
-from comity.node.cli.decisions.why_answer import first_line
-from comity.node.cli.decisions.why_verdicts import (
+from comity.node.cli.decisions.why_asset_states import (
     State,
     causes_of,
     causes_of_classes,
@@ -34,6 +33,7 @@ from comity.node.cli.decisions.why_verdicts import (
     narrowed_to,
     verdict_on_asset,
 )
+from comity.node.cli.decisions.why_first_line import first_line
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show

@@ -102,13 +102,13 @@ def new(
     coalition sign` and passes it on. The members can also sign copies at the same time; `comity coalition merge`
     combines them. When all have signed, everyone joins with the file.
     """
-    from comity.node.cli.membership.epoch_effects import newly_shared
+    from comity.node.cli.membership.draft_consequences import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_view import standing_of
     from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.name_warnings import name_warnings, require_members
-    from comity.node.coalition.view import standing_of
     from comity.node.coalition.warnings import warning
     from comity.node.signing.hand import now
 
@@ -211,8 +211,8 @@ def show_file(
     shown, with what they change. Otherwise the rules in force are shown.
     """
     from comity.node.coalition.coalition_file import read_coalition
+    from comity.node.coalition.epoch_view import changes_of, governance_of, standing_of
     from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
-    from comity.node.coalition.view import changes_of, governance_of, standing_of
 
     hand = at.hand()
     if file is not None:
@@ -283,7 +283,7 @@ def join(
 
     code = " ".join((str(file), *(rest or ())))
     if looks_like_code(code) and not os.path.exists(code):  # noqa: PTH110  a code can be too long for a name
-        from comity.node.cli.membership.invited import join_by_code
+        from comity.node.cli.membership.joining_by_code import join_by_code
 
         join_by_code(at, code, expect_key, fingerprint, automation)
     elif rest or expect_key or automation:
@@ -295,7 +295,7 @@ def join(
 
 
 def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
-    from comity.node.coalition.view import standing_of
+    from comity.node.coalition.epoch_view import standing_of
     from comity.node.maintenance.joining import join_coalition
 
     hand = at.hand()
@@ -348,8 +348,8 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
 
 def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> None:
     from comity.node.client.coalition_choice import label
+    from comity.node.coalition.epoch_view import taxonomy_of
     from comity.node.coalition.memberships import memberships
-    from comity.node.coalition.view import taxonomy_of
 
     joined = {entry.home: entry.belonging for entry in memberships(hand.home)}
     name = word(label(joined[hand.home], list(joined.values())))
@@ -385,8 +385,8 @@ def merge(
     merged file has the signatures and certificates of all copies. This command signs nothing and needs no key.
     """
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.epoch_view import standing_of
     from comity.node.coalition.merging import Copy, merge_copies
-    from comity.node.coalition.view import standing_of
 
     if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
         raise ConfigError(

@@ -47,13 +47,13 @@ def _draft(
         draft: gets the coalition file of the home, the organization's author, and the time.
         signs: whether this organization still has to sign what `draft` returns.
     """
-    from comity.node.cli.membership.epoch_effects import consequences
+    from comity.node.cli.membership.draft_consequences import consequences
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_view import changes_of, standing_of
     from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.name_warnings import epoch_warnings
     from comity.node.coalition.signed_successors import note_drafted
-    from comity.node.coalition.view import changes_of, standing_of
     from comity.node.signing.hand import now
 
     held = hand.coalition()
@@ -98,7 +98,7 @@ def admit(
 
     A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
     """
-    from comity.node.cli.membership.epoch_effects import ALL_RECORDS
+    from comity.node.cli.membership.draft_consequences import ALL_RECORDS
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.next_epoch_drafts import draft_successor
 
@@ -157,7 +157,7 @@ def upgrade(
 
     With --publisher, a step has tier 0 until a publisher recognises its code and packages. Tiers 2 and 3 need one.
     """
-    from comity.attestation.bundles.engine import engine_id
+    from comity.attestation.bundles.engine_ids import engine_id
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.name_warnings import require_members
     from comity.node.coalition.next_epoch_drafts import Changes, draft_successor
@@ -214,8 +214,8 @@ def rekey(
     """
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
-    from comity.node.home.devices import Device
     from comity.node.home.remembered_devices import recalled, remember, remembered
+    from comity.node.home.signing_devices import Device
 
     require_free(out, force=force)
     hand = at.hand()
@@ -373,9 +373,9 @@ def succeed(
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
     from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import NamedPolicy
-    from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
     from comity.node.signing.hand import now
 
     require_free(out, force=force)

@@ -26,7 +26,7 @@ from comity.node.cli.membership.coalition_words import (
     say_standing,
     say_warnings,
 )
-from comity.node.cli.membership.epoch_effects import consequences
+from comity.node.cli.membership.draft_consequences import consequences
 from comity.node.cli.membership.invitation_steps import expected_digits, key_line
 from comity.node.cli.terminal.errors import NEGATIVE, naming, require_yes
 from comity.node.cli.terminal.invocation import running
@@ -38,12 +38,12 @@ from comity.node.client.coalition_choice import present
 from comity.node.client.governance_answers import EpochProposal
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
+from comity.node.coalition.epoch_view import bodies_missing, changes_of, governance_of, standing_of
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
 from comity.node.coalition.memberships import home_coalitions, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
 from comity.node.coalition.verifying import require_author, verified
-from comity.node.coalition.view import bodies_missing, changes_of, governance_of, standing_of
 from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.kept_proposals import proposal_file
 from comity.node.messages.escaping import word

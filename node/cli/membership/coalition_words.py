@@ -328,7 +328,7 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
 
     Spec: docs/spec/lineage.md section 3, row 4a. A genesis follows no epoch, so nothing was made before it.
     """
-    from comity.attestation.bundles.engine import ENGINES
+    from comity.attestation.bundles.engine_ids import ENGINES
     from comity.node.coalition.founding import epoch_of
     from comity.node.signing.hand import now
     from comity.protocol.deciding.editions import BOUNDS, engine_for

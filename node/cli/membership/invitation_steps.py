@@ -21,8 +21,8 @@ from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
 from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
-from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
 from comity.node.home.address import is_local
 from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION

@@ -17,12 +17,12 @@ from typing import Any, Final
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import key_id, merge_signatures
-from comity.attestation.bundles.engine import engine_id
+from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.guests import guest_key
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_proposals import DAYS, require_open, submit_draft
-from comity.node.cli.membership.epoch_effects import consequences
+from comity.node.cli.membership.draft_consequences import consequences
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import print_json, warn
@@ -37,12 +37,12 @@ from comity.node.coalition.cards import Card, read_card, require_distinct
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
+from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
 from comity.node.coalition.invitation_forms import Folder, Founders, Introduction, Invitation, Offer, Request
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.proposed_rules import TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.signed_successors import keep_to_successor
 from comity.node.coalition.table_terms import table_doubts, terms_in_words
 from comity.node.coalition.verifying import verified

@@ -28,8 +28,8 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import sha256
 
 if TYPE_CHECKING:
-    from comity.node.home.devices import Device
     from comity.node.home.home import Home
+    from comity.node.home.signing_devices import Device
     from comity.node.maintenance.new_home import NewHome
     from comity.node.signing.hand import Hand
 
@@ -78,8 +78,8 @@ def init(
 
     Runs of Dagster get a credential, and systemd a service unit. You can add coalitions with partners later.
     """
-    from comity.node.coalition.proposed_rules import TAXONOMY_FILE
-    from comity.node.home.devices import Device
+    from comity.node.coalition.initial_policy import TAXONOMY_FILE
+    from comity.node.home.signing_devices import Device
     from comity.node.maintenance.new_home import NewHome, require_new
     from comity.node.maintenance.own_address import listen_for
     from comity.node.maintenance.service_unit import write_service_unit

@@ -243,7 +243,7 @@ def stop(at: CommonOptions) -> None:
 
     The node closes its connections, and closes its store after the current commit.
     """
-    from comity.node.cli.operating.background import stop_node
+    from comity.node.cli.operating.node_detach_and_stop import stop_node
 
     hand = at.hand()
     hand.require_made()
@@ -253,7 +253,7 @@ def stop(at: CommonOptions) -> None:
 
 
 def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
-    from comity.node.cli.operating.background import start_detached
+    from comity.node.cli.operating.node_detach_and_stop import start_detached
     from comity.node.home.config import read_config
 
     # A folder that is no sound home gets no log.

@@ -128,9 +128,9 @@ def restore(
 def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int, as_json: bool) -> None:
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.memberships import memberships
-    from comity.node.home.devices import Device
     from comity.node.home.remembered_devices import remember
     from comity.node.home.restore_note import confirm_command
+    from comity.node.home.signing_devices import Device
     from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
     from comity.node.maintenance.key_renewal import renew

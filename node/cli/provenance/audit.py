@@ -135,12 +135,12 @@ def audit(
 def _report(
     at: CommonOptions, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
 ) -> tuple[Writer, Verdict]:
-    from comity.node.audit.coverage import Coverage
     from comity.node.audit.folder import new_folder
     from comity.node.audit.log_writing import LogWriter
     from comity.node.audit.row_writing import Writer
     from comity.node.audit.sources import cosigned_until, sources
     from comity.node.audit.statement import FORM, Audit
+    from comity.node.audit.store_gaps import Coverage
 
     hand = at.hand()
     with work("asking the witnesses", as_json=at.as_json):

@@ -11,10 +11,10 @@ from comity.node.cli.terminal.words import counted, when
 
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import Report
-    from comity.node.audit.coverage import Coverage
     from comity.node.audit.headline import Headline
     from comity.node.audit.log_verdict import Verdict
     from comity.node.audit.statement import Audit
+    from comity.node.audit.store_gaps import Coverage
 
 SAID_MAX: Final = 20
 """Findings that are printed. The page and `--json` have more."""

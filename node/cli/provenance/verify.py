@@ -153,7 +153,7 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
 
 
 def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
-    from comity.attestation.bundles.engine import ENGINES
+    from comity.attestation.bundles.engine_ids import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
     from comity.node.cli.provenance.verify_content import Contents

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.pooled import PooledReport, verify_proof
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.node.cli.provenance.report_words import say_members_changed

@@ -38,7 +38,7 @@ def propose_rules(
         scripts: the folder of scripts to read instead.
     """
     from comity.node.coalition.governance_files import read_policy
-    from comity.node.coalition.proposed_rules import additions, proposed_files, write_missing
+    from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
     from comity.node.coalition.scripted_tables import scripted_tables
     from comity.node.dev.dagster_processes import ProjectFailedError
 

@@ -12,7 +12,7 @@ import typer
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
-from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
+from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import (
@@ -35,7 +35,7 @@ from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.attestation.policy.obligation_lint import RuleObligation
+    from comity.attestation.policy.count_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
     from comity.node.coalition.warnings import FileWarning
@@ -203,7 +203,7 @@ def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> No
 
 def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> list[dict[str, Any]]:
     """The obligations of rules, by the entries that they apply to, and what they count, in words."""
-    from comity.attestation.policy.obligation_lint import obligations_of
+    from comity.attestation.policy.count_lint import obligations_of
 
     rows: list[dict[str, Any]] = [
         {
@@ -238,7 +238,7 @@ def _compared_with_dbt(
 ) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.governance_dbt import compare_with_dbt, read_dbt_project
+    from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
     from comity.node.coalition.unclassed_columns import in_dbt
 
     hand = at.hand()
@@ -371,15 +371,15 @@ def _draft(
     *,
     force: bool,
 ) -> None:
-    from comity.node.cli.membership.epoch_effects import newly_shared
+    from comity.node.cli.membership.draft_consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_view import changes_of, standing_of, taxonomy_of
     from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.next_epoch_drafts import draft_successor
     from comity.node.coalition.signed_successors import note_drafted
-    from comity.node.coalition.view import changes_of, standing_of, taxonomy_of
     from comity.node.signing.hand import now
     from comity.node.signing.known_names import known_members
 

@@ -15,8 +15,8 @@ import msgspec
 
 from comity.node.cli.membership.coalition_proposals import DAYS, submit_draft
 from comity.node.cli.membership.coalition_words import say_changes, say_warnings
-from comity.node.cli.membership.epoch_effects import newly_shared
-from comity.node.cli.rules.policy_effects import known_assets, outdated_by, say_outdated
+from comity.node.cli.membership.draft_consequences import newly_shared
+from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
 from comity.node.cli.terminal.options import SigningOptions
@@ -28,6 +28,7 @@ from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.epoch_view import changes_of, policies_of, taxonomy_of
 from comity.node.coalition.founding import sign_draft
 from comity.node.coalition.governance_files import (
     NamedPolicy,
@@ -37,14 +38,13 @@ from comity.node.coalition.governance_files import (
     read_taxonomy,
     warnings_of,
 )
+from comity.node.coalition.initial_policy import TAXONOMY_FILE
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_mistakes import AssetForecast, check_lines, require_known_classes
-from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.signed_successors import note_drafted
-from comity.node.coalition.view import changes_of, policies_of, taxonomy_of
 from comity.node.maintenance.joining import join_coalition
 from comity.node.signing.hand import Hand, now
 from comity.node.signing.known_names import known_members

@@ -152,7 +152,7 @@ def _agree_to_all(
     out: Path | None,
 ) -> None:
     from comity.attestation.machines.releasing import agreement
-    from comity.node.coalition.view import policies_of
+    from comity.node.coalition.epoch_view import policies_of
     from comity.node.signing.hand import now
 
     file = hand.coalition()

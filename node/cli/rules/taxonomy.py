@@ -17,8 +17,8 @@ def check(
     file: Annotated[Path, argument("FILE", "The taxonomy file (TOML).")], as_json: JsonOption = False
 ) -> None:
     """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
+    from comity.node.coalition.epoch_view import classes_of
     from comity.node.coalition.governance_files import read_taxonomy
-    from comity.node.coalition.view import classes_of
 
     show_rows(
         classes_of(read_taxonomy(file)),

@@ -13,10 +13,10 @@ import typer
 from typer.core import TyperGroup
 
 from comity.node.cli.terminal import invocation
+from comity.node.cli.terminal.command_list import FRONT, GROUPS, meant_by
 from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
 from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
 from comity.node.cli.terminal.output import print_json
-from comity.node.cli.terminal.overview import FRONT, GROUPS, meant_by
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ComityError, ConfigError
 

@@ -15,12 +15,12 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, Fault, Judgement
-from comity.attestation.judgement.explain import Explanation, explain, merge_assumed, supposing
 from comity.attestation.judgement.inherited_classes import classes_given, packed
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lifting_needs import Explanation, explain, merge_assumed, supposing
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
-from comity.attestation.policy.obligation_lint import (
+from comity.attestation.policy.count_lint import (
     classed_as_count,
     compared_columns,
     count_doubt,
@@ -42,7 +42,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.code import detailed_needs
+from comity.node.facts.code_reviews import detailed_needs
 from comity.node.facts.evidence import foreseen
 from comity.node.facts.step_answers import PERMITTED, claimed_outputs, way_sentence
 from comity.node.facts.undeclared_columns import with_ended

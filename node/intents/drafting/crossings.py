@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.explain import supposing
 from comity.attestation.judgement.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lifting_needs import supposing
 from comity.attestation.judgement.lineage import Input, Parent, with_obligations
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.invalidation import version_findings

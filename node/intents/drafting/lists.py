@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 
 from comity.attestation.judgement.case import CompiledPolicy
-from comity.attestation.policy.obligation_lint import obligations_of
+from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.rules import ParsedRule
 from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames

@@ -40,9 +40,9 @@ from comity.node.core.covered_assets import OUT
 from comity.node.facts.assets import ADOPTION, named_here
 from comity.node.facts.results import approvals_of, lacking_for, merged, own_slots, sharing
 from comity.node.facts.versions import held_version
-from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.private_files import write_file
+from comity.node.home.wildcard_copies import Note
 from comity.node.intents.work.out_of_date_versions import old_version
 from comity.node.intents.work.reported_refusals import forget_copies, note_held_back
 from comity.node.intents.work.sidecars import sidecar_for

@@ -11,9 +11,9 @@ from typing import Any, Final
 import typer
 
 from comity.node.cli.app import app
+from comity.node.cli.terminal.command_list import GROUPS
 from comity.node.cli.terminal.errors import MEANINGS, STATUSES
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.overview import GROUPS
 from manual import ROOT
 from manual.markdown import prose, table
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from comity.steps.exec.plan import COMMAND_LINE, PlannedInput, PlannedOutput, ProcessPlan
+from comity.steps.exec.intent_file import COMMAND_LINE, PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.tables.formats import CsvSettings
 from manual.markdown import table
 

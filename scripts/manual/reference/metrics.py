@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from comity.node.api.metrics_routes import CONNECTIONS_MAX
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, OTHER, Metrics
+from comity.node.telemetry.metrics_at_scrape import FRESH_S
 from comity.node.telemetry.metrics_catalogue import GROUPS, PROCESS_METRICS
-from comity.node.telemetry.metrics_facts import FRESH_S
 from manual.markdown import table
 
 _INTRODUCTION = """\

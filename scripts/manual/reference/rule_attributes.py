@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from comity.attestation.policy.annotations import ANNOTATIONS, MODES
+from comity.attestation.policy.count_lint import OBLIGATIONS
 from comity.attestation.policy.lint import LIFTED_BY
-from comity.attestation.policy.obligation_lint import OBLIGATIONS
 from comity.attestation.policy.rules import schema_text
 from comity.node.coalition.policy_file_keys import (
     AssetEntry,

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from comity.node.client.forms import DatasetForm
-from comity.steps.engines.adapters.other import Other
+from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.port import (
     PSEUDONYM_FORM,
     Computed,

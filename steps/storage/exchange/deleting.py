@@ -13,7 +13,7 @@ from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
 from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
-from comity.steps.storage.exchange.shared_locations import SharedLocations
+from comity.steps.storage.exchange.settings import SharedLocations
 from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.port import FileError, disk_errors
 

@@ -50,7 +50,7 @@ from comity.steps.storage.disk.locks import delete_staged
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
-from comity.steps.storage.exchange.shared_locations import SharedLocations
+from comity.steps.storage.exchange.settings import SharedLocations
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError
 

@@ -38,7 +38,7 @@ from comity.steps.storage.disk.large_files import FILE_BYTES_MAX, ReadFile
 from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed_in, sealing
 from comity.steps.storage.exchange.bucket import BucketExchange
-from comity.steps.storage.exchange.shared_locations import location
+from comity.steps.storage.exchange.settings import location
 from comity.steps.storage.generations import actuation_in
 from comity.steps.storage.port import FileError
 

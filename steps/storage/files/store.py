@@ -28,7 +28,7 @@ from comity.steps.storage.exchange.partner_copies import (
     PartnerCopies,
     published_by,
 )
-from comity.steps.storage.exchange.shared_locations import Locations, SharedLocations, shared_locations
+from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
 from comity.steps.storage.files.storage import FilesStorage, FormattedFile
 from comity.steps.storage.port import FileError, FileMissingError, Slot, StoredVersion, WrittenFile, words_of
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from comity.attestation.authority.epochs import epoch_problem
 from comity.attestation.authority.signing import P256, key_id, key_problem, low_s, verify_signature
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.founding import certify, draft_genesis, epoch_of, sign_draft, write_epoch
 from comity.node.coalition.governance_files import NamedPolicy

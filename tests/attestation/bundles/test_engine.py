@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from comity.attestation.bundles import engine as engine_module
-from comity.attestation.bundles.engine import ENGINES, engine_id, results_digest, vectors, vectors_digest
+from comity.attestation.bundles import engine_ids as engine_module
+from comity.attestation.bundles.engine_ids import ENGINES, engine_id, results_digest, vectors, vectors_digest
 from comity.attestation.judgement import judge as judgement_module
 from comity.protocol.deciding.editions import Edition, engine_for
 from conformance import build

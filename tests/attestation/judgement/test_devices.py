@@ -17,7 +17,7 @@ from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, sig
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import AssumedNeeds
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.judgement.explain import explain
+from comity.attestation.judgement.lifting_needs import explain
 from comity.attestation.machines.requester import (
     EVIDENCE_WAIT_S,
     EvidenceArrived,

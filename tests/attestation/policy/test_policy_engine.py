@@ -29,7 +29,7 @@ from comity.attestation.policy.engine import (
     entities_json,
     evaluate,
 )
-from comity.attestation.policy.guard import on_deep_stack
+from comity.attestation.policy.nesting_guard import on_deep_stack
 from comity.attestation.policy.rules import ACTIONS, compile_rules, schema_text
 from comity.protocol.bodies.outcome import (
     Cause,

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import hostile_policies
-from comity.attestation.policy.guard import (
+from comity.attestation.policy.nesting_guard import (
     BRACKETS_DEEP_MAX,
     CONDITIONALS_MAX,
     RULE_TOKENS_MAX,

@@ -14,7 +14,7 @@ import cedarpy
 import pytest
 
 from comity.attestation.policy.engine import PolicyFault, engine_problem, evaluate
-from comity.attestation.policy.guard import EngineError, on_deep_stack
+from comity.attestation.policy.nesting_guard import EngineError, on_deep_stack
 from comity.attestation.policy.rules import compile_rules, schema_text
 from comity.protocol.bodies.outcome import Mode, Outcome
 from comity.protocol.errors import DecodeError, LocalProtocolError

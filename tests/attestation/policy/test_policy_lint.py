@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from comity.attestation.policy.guard import PROBLEMS_MAX
 from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.nesting_guard import PROBLEMS_MAX
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
 from policy_worlds import BASE

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from comity.attestation.policy.count_lint import looks_like_count, obligations_of
 from comity.attestation.policy.lint import PolicyNames, lint
-from comity.attestation.policy.obligation_lint import looks_like_count, obligations_of
 from comity.node.coalition.founding import require_known_rules
 from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
 from comity.protocol.deciding.editions import Edition

@@ -12,7 +12,7 @@ from comity.attestation.authority.verification import verify
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX, Launches
+from comity.attestation.machines.ticket_runs import RUNS_PER_TICKET_MAX, Launches
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, World

@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 
 import made_evidence
-from comity.attestation.bundles.engine import engine_id
+from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import step_requests

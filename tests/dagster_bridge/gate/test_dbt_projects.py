@@ -15,7 +15,7 @@ from dagster_dbt import DbtCliResource, dbt_assets
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.steps.evidence.checkout import sources_in
+from comity.steps.evidence.sources_for_review import sources_in
 from dagster_runs import materialized, run_beside
 from dbt_locations import DBT, fork_dbt, write_project
 from postgresql import postgresql

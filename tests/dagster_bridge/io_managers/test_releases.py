@@ -22,7 +22,7 @@ from comity.node.client.problems import Problem
 from comity.protocol.bodies.governance import Release
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.partner_copies import PartnerCopies
-from comity.steps.storage.exchange.shared_locations import shared_locations
+from comity.steps.storage.exchange.settings import shared_locations
 from command_line import comity
 from dagster_runs import materialized
 from houses import RunningHouse, found, inhabited

@@ -14,7 +14,7 @@ import trio
 
 from api_calls import equip, released
 from comity.dagster_bridge import govern, partner_sensor
-from comity.node.home.copy_notes import Note
+from comity.node.home.wildcard_copies import Note
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.writing.body_decoding import decode_body

@@ -8,10 +8,10 @@ import duckdb
 import pytest
 
 from comity.dagster_bridge.adoption import adopt
+from comity.dagster_bridge.projects.agent_reads import ProjectSource
 from comity.dagster_bridge.projects.program import definitions_in, governed_project
-from comity.dagster_bridge.projects.source import ProjectSource
 from comity.node.client import ReadForm
-from comity.node.client.runner_forms import Opened
+from comity.node.client.runner_pipe import Opened
 from comity.steps.agent_queries.sources import WantedPartition, sources_at
 from dagster_runs import failure
 from studies import NORTH

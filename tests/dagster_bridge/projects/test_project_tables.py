@@ -10,7 +10,7 @@ from dagster_dbt.asset_utils import DAGSTER_DBT_MANIFEST_METADATA_KEY, DAGSTER_D
 from dagster_dbt.dagster_dbt_translator import DbtManifestWrapper
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.projects.tables import MadeTable, tables_of
+from comity.dagster_bridge.projects.table_discovery import MadeTable, tables_of
 
 SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 

@@ -24,7 +24,7 @@ from comity.node.home.home import Home
 from comity.node.subjects.subject_client import send_index
 from comity.node.subjects.subject_index import Subjects
 from comity.protocol.writing.identifiers import sha256
-from comity.steps.agent_queries.projects import Project
+from comity.steps.agent_queries.project_loading import Project
 from houses import environment
 from studies import Member, eventually, policy, studies
 

@@ -10,7 +10,7 @@ import trio
 
 from api_calls import SOLO, equip, make, released, solo, step, submit, submit_record
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.client import (

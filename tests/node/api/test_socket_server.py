@@ -15,9 +15,9 @@ import trio
 import trio.testing
 
 from api_calls import solo
-from comity.node.api import socket_server
+from comity.node.api import http_server
 from comity.node.api.access import Message, Receive, Scope, Send
-from comity.node.api.socket_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
+from comity.node.api.http_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
 from comity.node.home.home import Home
 
 MOST = 8
@@ -143,7 +143,7 @@ async def all_begun(app: Waiting, count: int) -> None:
 async def test_who_does_not_read_its_answer_loses_its_place(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(socket_server, "ANSWER_S", 0.2)
+    monkeypatch.setattr(http_server, "ANSWER_S", 0.2)
     app = Waiting()
     async with served(place, app) as door:
         held = [await door.connect(many("/long")) for _ in range(MOST)]
@@ -199,7 +199,7 @@ async def everything_of(stream: trio.SocketStream) -> bytes:
 
 
 async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_server, "NEWCOMERS_MAX", 3)
+    monkeypatch.setattr(http_server, "NEWCOMERS_MAX", 3)
     app = Waiting()
     async with served(place, app) as door:
         asked = [await door.connect(request("/wait")) for _ in range(MOST)]
@@ -215,7 +215,7 @@ async def test_of_newcomers_that_wait_there_are_so_many(place: Path, monkeypatch
 
 @pytest.mark.slow
 async def test_half_a_head_is_given_up(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(socket_server, "KEEP_ALIVE_S", 0.2)
+    monkeypatch.setattr(http_server, "KEEP_ALIVE_S", 0.2)
     async with served(place, Waiting()) as door:
         stream = await door.connect(HEAD)
         with trio.fail_after(10):

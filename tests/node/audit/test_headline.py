@@ -151,7 +151,7 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     last = "SELECT max(position) FROM leaves JOIN records USING (id) WHERE kind = 'intent'"
     copy = clinic.copy(place, f"DELETE FROM leaves WHERE position >= ({last}); {UNSIGN}")
     copy.run()
-    monkeypatch.setattr("comity.node.audit.coverage.Coverage.add", lambda *_: None)
+    monkeypatch.setattr("comity.node.audit.store_gaps.Coverage.add", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
     assert (

@@ -20,8 +20,8 @@ from agents import POLICY, RULES
 from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run, signed_again
 from comity.node.audit import bundling, sources
+from comity.node.audit.csv_escaping import line_of
 from comity.node.audit.rows import OUTCOMES, Row
-from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
 from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
 from comity.node.core import peer_requests

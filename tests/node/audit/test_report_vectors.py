@@ -6,7 +6,7 @@ from unicodedata import category
 
 import pytest
 
-from comity.node.audit.frozen_text import visible_on_page, without_new_characters
+from comity.node.audit.unicode_escapes import visible_on_page, without_new_characters
 from comity.node.messages.escaping import is_visible, visible
 from report_vectors import VECTORS, result_of, wording
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer import rich_utils
 
-from comity.node.cli.terminal.overview import _MEANT, GROUPS
+from comity.node.cli.terminal.command_list import _MEANT, GROUPS
 from command_line import comity, commands
 
 PRIVATE = re.compile(

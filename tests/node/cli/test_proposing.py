@@ -15,7 +15,7 @@ from rich.console import Console
 from api_calls import equip, make, step, submit
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.cli.membership.coalition_proposals import say_proposals
-from comity.node.cli.membership.epoch_effects import _of_departure
+from comity.node.cli.membership.draft_consequences import _of_departure
 from comity.node.cli.terminal.words import when
 from comity.node.client import NodeClient
 from comity.node.clock import DAY_S

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.bundles.engine import engine_id
+from comity.attestation.bundles.engine_ids import engine_id
 from comity.node.clock import DAY_S
 from comity.node.coalition import founding
 from comity.node.coalition.cards import format_card, read_card, require_distinct, write_card

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.coalition.founding import require_readable
 from comity.node.coalition.governance_files import (
     POLICY_TEMPLATE,

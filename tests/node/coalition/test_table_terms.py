@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.membership.inviting import Founding
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.node.coalition.founding import digests_of, require_readable

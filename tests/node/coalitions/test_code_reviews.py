@@ -11,13 +11,13 @@ import pytest
 from agents import Holder, agent, officer
 from comity.node.client import NodeError, OutputForm, SourcesForm, StartForm, StepAnswer
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
-from comity.node.core import code_notes
+from comity.node.core import code_statements
 from comity.node.home.home import Home
-from comity.node.intents import submissions
+from comity.node.intents import submitted_records
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.signing import code
+from comity.node.signing import code_reviews
 from comity.node.signing.hand import now
-from comity.steps.evidence.checkout import sources_in
+from comity.steps.evidence.sources_for_review import sources_in
 from command_line import comity
 from older_stores import sql
 from organizations import DIGEST
@@ -144,12 +144,12 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     an_author_withdraws(north, work, coder, bo)
     a_preview_waits(north, work, ann)
     after_a_restore(here, north, work, backup)
-    monkeypatch.setattr(code, "DAY_S", 0)
+    monkeypatch.setattr(code_reviews, "DAY_S", 0)
     work.change("fourth")
     (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
     assert "does not count: it ended" in wanted(work.run(north))
     if thorough:
-        monkeypatch.setattr(code_notes, "SOURCES_KEPT_MAX", 4)
+        monkeypatch.setattr(code_statements, "SOURCES_KEPT_MAX", 4)
         after_pruning(north, work, review, ended)
 
 
@@ -255,7 +255,7 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
 
     # The first offer is lost.
     with monkeypatch.context() as lossy:
-        lossy.setattr(submissions, "audience", lambda *_: ())
+        lossy.setattr(submitted_records, "audience", lambda *_: ())
         ours.change("third")
         ours.sign(ann, "review", f"{INSTITUTE}/pooled")
     permitted(institute, ours.run(institute))

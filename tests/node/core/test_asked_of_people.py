@@ -11,7 +11,7 @@ import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.facts.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
-from comity.node.intents.submissions import submit_record
+from comity.node.intents.submitted_records import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.page import views as page_views
 from comity.node.signing.asking import approval

@@ -20,7 +20,7 @@ from comity.node.core.next_epoch import SILENCE_S
 from comity.node.core.outgoing import OutgoingOffer
 from comity.node.core.peer_requests import answer_peer
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
-from comity.node.intents.submissions import submit_record
+from comity.node.intents.submitted_records import submit_record
 from comity.node.store.rows import Cursor
 from comity.node.views.member_problems import problem_of
 from comity.protocol.bodies.governance import Commit, Member, Prepare

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 import trio
 
-from comity.gossip import tcp_connection
+from comity.gossip import http_proxy
 from comity.gossip.guests import VisitError, guest_key
+from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.libp2p_guests import visit
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.gossip.tcp_connection import Connect, ProxyError
 from comity.gossip.transport import Peer, parse_address
 from comity.node.clock import SystemClock
 from comity.node.home.config import Config, format_config, read_config, write_config
@@ -127,9 +127,9 @@ async def test_a_proxy_that_is_silent_or_talks_nonsense_is_named_and_not_quoted(
         await stream.send_all(answer)
         await trio.sleep_forever()
 
-    monkeypatch.setattr(tcp_connection, "ANSWER_BYTES_MAX", 100)
+    monkeypatch.setattr(http_proxy, "ANSWER_BYTES_MAX", 100)
     if not answer:
-        monkeypatch.setattr(tcp_connection, "PROXY_S", 0.2)
+        monkeypatch.setattr(http_proxy, "PROXY_S", 0.2)
     listeners: Any = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
     with pytest.raises(ProxyError, match=said) as caught:
         await set_to(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1)
@@ -159,10 +159,10 @@ async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_f
     places = {f"{host}.example:{port_of(north)}": port_of(north) for host in ("far", "dropped")}
     with proxy(places) as running:
         monkeypatch.setenv("HTTPS_PROXY", running.url)
-        monkeypatch.setattr(tcp_connection, "HEAD_START_S", 60)
+        monkeypatch.setattr(http_proxy, "HEAD_START_S", 60)
         await reach("near.example")
         await reach("far.example")
-        monkeypatch.setattr(tcp_connection, "HEAD_START_S", 0.01)
+        monkeypatch.setattr(http_proxy, "HEAD_START_S", 0.01)
         await reach("dropped.example")
         assert running.asked == [(f"CONNECT {place} HTTP/1.1", "Basic dXNlcjpwQHNz") for place in places]
         monkeypatch.setenv("NO_PROXY", ".example")

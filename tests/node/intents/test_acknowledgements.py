@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import acknowledgements as acknowledged_module
+from comity.attestation.machines import acknowledgement_index as acknowledged_module
 from comity.attestation.machines.acknowledger import acknowledge, acknowledging_members
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Selection

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from comity.attestation.judgement.case import Case, Fault
-from comity.attestation.judgement.explain import Explanation, explain
+from comity.attestation.judgement.lifting_needs import Explanation, explain
 from comity.node.cli.decisions.intent_words import say_explained
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused

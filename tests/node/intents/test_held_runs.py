@@ -30,13 +30,13 @@ from comity.node.client import (
     WithdrawalForm,
 )
 from comity.node.facts.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
-from comity.node.facts.run_signing import signable
+from comity.node.facts.held_run_signers import signable
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.runs.held_run_updates import remember, standing_of
 from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.store.rows import IntentRow, RunRow
-from comity.node.telemetry import metrics_facts
+from comity.node.telemetry import metrics_at_scrape
 from comity.protocol.writing.identifiers import sha256
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, inhabited
@@ -395,4 +395,4 @@ def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew(
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
     service = SimpleNamespace(core=core, connected=frozenset, connected_nodes=frozenset, read_to_end={})
-    assert metrics_facts._standing(service).oldest_s == 700
+    assert metrics_at_scrape._standing(service).oldest_s == 700

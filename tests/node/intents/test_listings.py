@@ -9,7 +9,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.notify.watch import NEWEST, stamp
+from comity.node.notify.change_polling import NEWEST, stamp
 from comity.node.page import views as page_views
 from comity.node.views import api_listings, paging
 from comity.node.views import node_state as views

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from api_calls import equip, solo, step, submit
-from comity.attestation.bundles.engine import engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
 from comity.node.client import (
     ActuationForm,
     FormInvalidError,

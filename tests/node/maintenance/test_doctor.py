@@ -17,7 +17,7 @@ import pytest
 import trio
 
 from api_calls import equip, released, submit_record
-from comity.node.api.socket_server import open_socket
+from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock

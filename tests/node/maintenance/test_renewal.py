@@ -13,7 +13,7 @@ import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.nodes_in_force import nodes_of_members
 from comity.node.clock import DAY_S

@@ -23,8 +23,8 @@ from comity.node.home.address import webhook_url
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.keystore import create_key
+from comity.node.notify.change_polling import Watch
 from comity.node.notify.notifications import LOOK_AGAIN_S, REMEMBERED_MAX, IntentChanges, Situation
-from comity.node.notify.watch import Watch
 from comity.node.notify.webhook import (
     ATTEMPTS_MAX,
     QUEUE_MAX,
@@ -389,7 +389,7 @@ async def test_a_defect_in_what_is_told_ends_no_node(place: Path, monkeypatch: p
 
         return fail
 
-    monkeypatch.setattr("comity.node.notify.watch.stamp", broken("stamp"))
+    monkeypatch.setattr("comity.node.notify.change_polling.stamp", broken("stamp"))
     monkeypatch.setattr("comity.node.notify.notifications.situation", broken("situation"))
     homes = found(place, (NORTH,))
     with_webhook(homes[NORTH], "http://127.0.0.1:9/")

@@ -19,7 +19,7 @@ from browser import Browsers
 from comity.node.client.problems import Refused
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
-from comity.node.notify.watch import STREAMS_MAX, Watch
+from comity.node.notify.change_polling import STREAMS_MAX, Watch
 from comity.node.page.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN
 from comity.node.page.app import CONNECTIONS_MAX
 from comity.node.page.events import EventStream

@@ -14,7 +14,7 @@ from rich.console import Console
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
 from comity.node.cli.decisions.decision_words import say_term
 from comity.node.cli.decisions.why import permit_use
-from comity.node.cli.decisions.why_verdicts import failures_of
+from comity.node.cli.decisions.why_asset_states import failures_of
 from comity.node.cli.terminal.words import when
 from comity.node.client import (
     CheckForm,

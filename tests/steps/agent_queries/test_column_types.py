@@ -16,7 +16,7 @@ import pytest
 
 from agents import POLICY, RULES, agent, put, serving
 from comity.node.client import PermittedOutput, ReadAnswer, TermForm
-from comity.node.client.runner_forms import Opened
+from comity.node.client.runner_pipe import Opened
 from comity.node.client.value_forms import PermitValues
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox

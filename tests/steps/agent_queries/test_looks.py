@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from comity.node.client.look_forms import Look, LookPart, Stored
-from comity.node.client.runner_forms import Done, RunnerSettings
-from comity.steps.agent_queries.result_rows import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, preview_result
+from comity.node.client.runner_pipe import Done, RunnerSettings
+from comity.steps.agent_queries.approver_preview import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, preview_result
 from comity.steps.tables.arrow import pa, pq
 from comity.steps.tables.formats import MEDIA_TYPES
 

@@ -7,7 +7,7 @@ import pytest
 
 import comity
 from comity.node.client import PermittedOutput
-from comity.steps.engines.adapters.other import Other
+from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
 from comity.steps.engines.step_written_tables import TableBefore, look_after

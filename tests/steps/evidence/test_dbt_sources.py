@@ -10,10 +10,10 @@ import pytest
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.governed_models import HeldModels
 from comity.steps.dbt.plan import Plan
-from comity.steps.evidence.checkout import sources_in
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.evidence.sources import sources_form
+from comity.steps.evidence.sources_for_review import sources_in
 from waiting import Wait
 
 FILES = {

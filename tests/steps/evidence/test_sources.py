@@ -16,7 +16,7 @@ import pytest
 from comity.node.client import SourcesForm
 from comity.node.client.problems import Refused
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.checkout import sources_in
+from comity.steps.evidence.sources_for_review import sources_in
 from dagster_runs import failure
 from fake_node import FakeNode, execute, fake_home
 

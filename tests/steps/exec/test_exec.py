@@ -18,8 +18,13 @@ from hypothesis import strategies as st
 from comity.node.client import ReadForm, RefusalForm, SourcesForm, StartAnswer, StartForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument, parse_toml
-from comity.steps.exec.measurement import is_this_python, measure_process, reviewed_source, unreviewable
-from comity.steps.exec.plan import read_plan
+from comity.steps.exec.command_measurement import (
+    is_this_python,
+    measure_process,
+    reviewed_source,
+    unreviewable,
+)
+from comity.steps.exec.intent_file import read_plan
 from comity.steps.storage.disk.asset_folder import kept_versions, sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
 from exec_runs import INTENT, PATIENTS, Bench

@@ -83,7 +83,7 @@ def test_commands_of_the_page_exist() -> None:
 
 
 def test_every_key_of_an_intent_file_is_in_the_reference() -> None:
-    from comity.steps.exec.plan import PlannedInput, PlannedOutput, ProcessPlan
+    from comity.steps.exec.intent_file import PlannedInput, PlannedOutput, ProcessPlan
 
     reference = (PAGE.parent / "reference/intent-file.md").read_text()
     of_the_command_line = {"home", "folder", "run", "command", "wait_s", "quiet_output", "ticket"}

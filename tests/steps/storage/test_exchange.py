@@ -25,7 +25,7 @@ from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange import bucket as buckets
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import Exchange, FolderExchange
-from comity.steps.storage.exchange.shared_locations import shared_locations
+from comity.steps.storage.exchange.settings import shared_locations
 from comity.steps.storage.port import FileError
 from s3_server import SECRET, all_contents, bucket, client, s3_server, set_versioning
 from sidecars import sidecar

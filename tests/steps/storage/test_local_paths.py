@@ -17,7 +17,7 @@ from comity.dagster_bridge import (
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument
-from comity.steps.exec.plan import read_plan
+from comity.steps.exec.intent_file import read_plan
 
 SETTINGS: list[tuple[type[Any], str, dict[str, str]]] = [
     (GovernedFilesIOManager, "base", {}),

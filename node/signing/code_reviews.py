@@ -44,7 +44,7 @@ from comity.protocol.writing.spelling import asset_spelled, assets_as_written, w
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
-    from comity.steps.evidence.checkout import CheckoutSource
+    from comity.steps.evidence.sources_for_review import CheckoutSource
 
 PATTERNS_MAX: Final = 16
 """Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
@@ -166,7 +166,7 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
     Raises:
         ConfigError: a name is no pattern, or no code makes such an asset.
     """
-    from comity.steps.evidence.checkout import sources_in
+    from comity.steps.evidence.sources_for_review import sources_in
 
     domains = hand.domains() if _has_home(hand) else frozenset[str]()
     patterns = [
@@ -198,8 +198,8 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
 
 def _of_command(chosen: CodeSelection) -> CheckoutSource:
     """Raises: ConfigError: the command of `comity exec` or its intent file cannot be read."""
-    from comity.steps.evidence.checkout import CheckoutSource
-    from comity.steps.exec.measurement import reviewed_source
+    from comity.steps.evidence.sources_for_review import CheckoutSource
+    from comity.steps.exec.command_measurement import reviewed_source
 
     try:
         (file,), words = chosen.files, shlex.split(chosen.command)

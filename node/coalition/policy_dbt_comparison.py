@@ -14,14 +14,14 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.policy.masking_lint import columns_named
-from comity.attestation.policy.obligation_lint import (
+from comity.attestation.policy.count_lint import (
     compared_columns,
     count_doubt,
     looks_like_count,
     obligations_of,
     person_doubt,
 )
+from comity.attestation.policy.masking_lint import columns_named
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.governance_files import FILE_BYTES_MAX

@@ -13,7 +13,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.held_run_lookup import held_runs
-from comity.node.facts.run_signing import is_signed, why_refused
+from comity.node.facts.held_run_signers import is_signed, why_refused
 from comity.node.facts.unconfirmed_restore import require_confirmed_author
 from comity.node.intents.runs.held_run_updates import remember_ticket
 from comity.protocol.bodies.execution import Actuation, LaunchTicket

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 _ROOT_FILES: Final = ("pyproject.toml", "setup.py", "workspace.yaml", "dagster.yaml")
 _SETTINGS: Final = (".env", "*.json", "*.toml", "*.yaml", "*.yml")
 """Files beside a project's code from which its definitions are usually made."""
-_SOURCE: Final = "comity.dagster_bridge.projects.source:ProjectSource"
+_SOURCE: Final = "comity.dagster_bridge.projects.agent_reads:ProjectSource"
 """Only the bridge can load a Dagster project. It is named here, so that a runner for other stores needs no Dagster."""
 
 

@@ -1,7 +1,8 @@
 """The first line of `comity why`: what became of an asset, a column, an intent or a run, and the reason.
 
 The line says only what the node has seen. An asset is *written* if a record says so, and a column was *dropped* only if
-that record names the columns of the table. `why_verdicts` reads the node's answer, and this module has the sentences.
+that record names the columns of the table. `why_asset_states` reads the node's answer, and this module has the
+sentences.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.why_verdicts import (
+from comity.node.cli.decisions.why_asset_states import (
     DROPPED,
     OUTDATED,
     Effect,

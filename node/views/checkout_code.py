@@ -10,10 +10,17 @@ from comity.attestation.authority.credentials import Chain
 from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.code_notes import files_in, keep_sources, lists_given, lists_kept, statements_for
+from comity.node.core.code_statements import files_in, keep_sources, lists_given, lists_kept, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in
-from comity.node.facts.code import Code, chain_now, changes_in, changes_text, reviews_lacking, statement_row
+from comity.node.facts.code_reviews import (
+    Code,
+    chain_now,
+    changes_in,
+    changes_text,
+    reviews_lacking,
+    statement_row,
+)
 from comity.node.facts.intent_status import is_open
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Intent

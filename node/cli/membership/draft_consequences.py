@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.terminal.words import counted
 from comity.node.client import NodeError
 from comity.node.client.problems import first_of
 from comity.node.client.selections import LIMIT_MAX, Selection
 from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.memberships import taken_part_in
-from comity.node.coalition.view import policies_of
 from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.deciding.editions import CHANGES, engine_for

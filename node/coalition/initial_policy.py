@@ -80,7 +80,7 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 
 class MadeTable(msgspec.Struct, frozen=True):
-    """An asset that a project makes, as `comity.dagster_bridge.projects.tables` describes it."""
+    """An asset that a project makes, as `comity.dagster_bridge.projects.table_discovery` describes it."""
 
     asset: str
     group: str = ""

@@ -27,7 +27,7 @@ from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
-from comity.node.core.code_notes import Lists, files_in, lists_kept, statements_about, statements_for
+from comity.node.core.code_statements import Lists, files_in, lists_kept, statements_about, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import author_of, classes_held
 from comity.node.facts.assets import named_here

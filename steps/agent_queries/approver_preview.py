@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client.look_forms import Look, LookPart, Stored
-from comity.node.client.runner_forms import Done, RunnerSettings
+from comity.node.client.runner_pipe import Done, RunnerSettings
 from comity.steps.agent_queries.sources import file_of
 from comity.steps.permits.masking import with_persons
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, CountObligation

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.policy.rules import ParsedRule, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from unicodedata import combining, normalize
 
-from comity.attestation.policy.guard import LintProblem, Positions
+from comity.attestation.policy.nesting_guard import LintProblem, Positions
 from comity.attestation.policy.rules import ParsedRule, ParsedRules, examine
 from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames

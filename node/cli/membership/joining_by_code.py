@@ -14,13 +14,13 @@ import trio
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import key_id
-from comity.attestation.bundles.engine import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.guests import VisitError, guest_key
 from comity.gossip.transport import Fault
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.membership.coalition_words import RULE_WARNINGS_MAX, say_governance, say_warnings
-from comity.node.cli.membership.epoch_effects import newly_shared
+from comity.node.cli.membership.draft_consequences import newly_shared
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, warn
 from comity.node.cli.terminal.progress import ProgressLine, work
@@ -28,6 +28,7 @@ from comity.node.cli.terminal.words import when
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
+from comity.node.coalition.epoch_view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
 from comity.node.coalition.invitation_code import Code, parse_code, seed_of
@@ -46,7 +47,6 @@ from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import memberships, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.verifying import verified
-from comity.node.coalition.view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.home.peer_proxy import connector
 from comity.node.signing.hand import Hand, now
 from comity.protocol.errors import ComityError, ConfigError
