@@ -174,7 +174,7 @@ class Cosigned(TableRow, frozen=True):
 
 
 class KeptSource(TableRow, frozen=True):
-    """Code of an asset that a step or a reviewer has named (`core/code_statements.py`). `lists` has digests, in JSON."""
+    """Code of an asset that a step or a reviewer has named. `lists` has digests, in JSON."""
 
     table = "sources"
     asset: str
