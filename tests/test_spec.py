@@ -448,6 +448,10 @@ def test_files_and_functions_of_the_stages_are_there() -> None:
     """A row of the stages names functions and the files that hold them."""
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
     paths = set(re.findall(r"`((?:[a-z_]+/)+[a-z0-9_]+\.py)`", text))
+    folder = ""
+    for named, file in re.findall(r"`([\w/]+/)?(\w+\.py)`", text.partition("\n| decisions")[2]):
+        folder = named or folder
+        paths.add(folder + file)
     assert paths
     assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
     stages = text.partition("## The stages")[2].partition("\nFurther words")[0]

@@ -291,7 +291,8 @@ class CoalitionCore(BaseCore):
             answer = decode_answer(payload)
             vote = decode_record(answer.vote) if isinstance(answer, VoteFrame) else None
         except DecodeError:
-            answer = vote = None
+            self.request(VoterAbstained(member, ask, "answer_unreadable"))
+            return
         if vote is not None and vote.header.kind == "vote":
             self.request(VoteArrived(ask, vote))
         elif isinstance(answer, DeclineFrame):

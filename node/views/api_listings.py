@@ -278,4 +278,8 @@ def lineage(core: CoalitionCore, target: bytes, wanted: Selection) -> Lineage:
         row = ancestry.version_row(holder, version) if wanted.outcome else None
         return row is None or chosen.of_outcome(row["state"], row.get("mode", ""))
 
-    return ancestry.lineage(core, target, lambda versions: _record_page(filter(is_wanted, versions), chosen))
+    return ancestry.lineage(
+        core,
+        target,
+        lambda versions: _record_page((version for version in versions if is_wanted(version)), chosen),
+    )

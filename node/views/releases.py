@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from comity.attestation.machines.releasing import (
     MEMBER,
@@ -65,7 +65,7 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
 
 def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
     """A row of the waiting list for something that still waits after its intent was decided. It has no needs yet."""
-    return {
+    row = {
         **intent_row(core, intent),
         # An approval of the intent would not help, so nobody is to find it here.
         "intent": "",
@@ -76,6 +76,7 @@ def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Waiting
         "asks": 0,
         "goes_on_by_itself": False,
     }
+    return cast("WaitingSummary", row)
 
 
 def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:

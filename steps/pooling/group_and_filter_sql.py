@@ -152,7 +152,8 @@ class _Key:
 
     def _bins(self, node: Node, factor: Node | None = None) -> Group:
         """A quotient, which may be multiplied by its own divisor."""
-        match node, factor:
+        operands = node, factor
+        match operands:
             case Node("*", (Node("number") as width, quotient) | (quotient, width)), None:
                 return self._bins(quotient, width)
             case Node("cast", (quotient,), "INT" | "BIGINT"), Node(_, _, digits) if digits.isdecimal():

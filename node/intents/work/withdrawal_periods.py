@@ -134,9 +134,9 @@ def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> 
 
 def _lists_named(core: CoalitionCore, word: str) -> set[str]:
     """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
-    holdings = (coalition.holdings for coalition in core.coalitions)
-    policies = (policy for held in holdings for policy in (*held.every(Policy), *held.every(OwnerPolicy)))
-    texts = {policy.body.rules for policy in policies}
+    holdings = [coalition.holdings for coalition in core.coalitions]
+    texts = {policy.body.rules for held in holdings for policy in held.every(Policy)}
+    texts |= {policy.body.rules for held in holdings for policy in held.every(OwnerPolicy)}
     return {asset_id(core, name) for text in texts if word in text for name in _lists_in_rules(text)}
 
 
