@@ -329,7 +329,7 @@ class _Doubts:
     def _words_of(self, atom: Expression) -> Iterator[_Word]:
         for part in parts(atom):
             value: Any = part.get("Value")
-            if "Value" in part and not isinstance(value, str | int):
+            if "Value" in part and not isinstance(value, str | int) and value["__entity"]["type"] in ENTITIES:
                 yield _entity_word(value["__entity"], self._places.of(part))
             ((operator, below),) = part.items()
             if operator in _COMPARED:

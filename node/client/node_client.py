@@ -553,7 +553,7 @@ class NodeClient:
 
     def departure(self, member: str) -> Departure:
         """Return the effects on this organization if a member left."""
-        return self._json(f"/v1/departures/{urllib.parse.quote(member, safe='')}")
+        return self._json(f"/v1/departures/{_quoted(member)}")
 
     def proposals(self) -> list[EpochProposal]:
         """The proposals of the next epoch, with who has signed them."""

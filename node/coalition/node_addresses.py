@@ -9,9 +9,8 @@ from collections.abc import Mapping
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
-from comity.node.home.address import dial_address, is_local
+from comity.node.home.address import ADDRESSES_MAX, dial_address, is_local
 from comity.protocol.bodies.governance import Address, NodeCertificate
-from comity.protocol.limits import ADDRESSES_MAX
 from comity.protocol.writing.verified import VerifiedRecord
 
 
@@ -47,7 +46,7 @@ def kept_addresses(listed: tuple[str, ...], stated: tuple[str, ...] | None) -> t
         return listed
     if all(map(is_local, listed)) and not all(map(is_local, stated)):
         return (*stated, *listed)[:ADDRESSES_MAX]
-    return stated and (listed or stated)
+    return stated and (listed or stated[:ADDRESSES_MAX])
 
 
 def state_addresses(core: CoalitionCore, addresses: tuple[str, ...]) -> None:

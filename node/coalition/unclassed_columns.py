@@ -107,7 +107,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         named = entries.rules[index].column_classes if index is not None else ()
         parent = next((by_id[source].asset for source in table.parents if classed[source]), "")
         keys = set[bytes]().union(*(classed[source] for source in table.parents))
-        keys.update(key_in_policy(column.name) for column in named)
+        keys.update(key_in_policy(column.name) for column in named if column.column_class != PLAIN)
         keys |= {
             _key(name)
             for name, read in traced.sources.items()
@@ -124,5 +124,6 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
             then = "may have it refused" if traced.is_checked else "may lose their class"
             unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
             yield {"asset": asset, "columns": [], "message": unread}
-        names = [name for name in table.columns if name not in traced.classes and not _has(name, keys)]
+        decided = keys | {key_in_policy(column.name) for column in named}
+        names = [name for name in table.columns if name not in traced.classes and not _has(name, decided)]
         yield from unclassed_columns(elsewhere, asset, names, {})

@@ -10,10 +10,20 @@ from comity.attestation.machines.nodes_in_force import (
     ended_certificates,
     former_certificates,
 )
-from comity.gossip.transport import PEERS_MAX, Fault, Peer, PeerFault, PeerName, Transport
+from comity.gossip.transport import (
+    ADDRESSES_MAX,
+    PEERS_MAX,
+    Fault,
+    Peer,
+    PeerFault,
+    PeerName,
+    Transport,
+    parse_address,
+)
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.writing.verified import VerifiedRecord
 
@@ -70,9 +80,18 @@ def peers_from(core: CoalitionCore, addresses: dict[str, tuple[str, ...]]) -> li
         body = record.body
         if body.transport_key not in own:
             in_force = record.member in members and now < body.not_after
-            peer = Peer(body.node, body.transport_key, addresses.get(body.node, ()), in_force)
+            usable = tuple(filter(_is_usable, addresses.get(body.node, ())))[:ADDRESSES_MAX]
+            peer = Peer(body.node, body.transport_key, usable, in_force)
             peers.setdefault(body.transport_key, peer)
     return sorted(list(peers.values())[:PEERS_MAX], key=lambda peer: peer.name)
+
+
+def _is_usable(address: str) -> bool:
+    """Whether the transport takes an address. Records and cards allow more, such as an IPv6 scope."""
+    try:
+        return parse_address(address)[2] != 0
+    except ConfigError:
+        return False
 
 
 @dataclass(frozen=True, slots=True)

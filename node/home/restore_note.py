@@ -38,7 +38,7 @@ def read_restores(home: Home) -> Sequence[Restore]:
 
 @lru_cache(maxsize=16)
 def _read(path: Path, written_ns: int, _inode: int) -> Sequence[Restore]:
-    with suppress(ConfigError, msgspec.DecodeError):
+    with suppress(ConfigError, msgspec.DecodeError, UnicodeDecodeError):
         restores: Sequence[Restore] = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=_FORM)
         return restores
     return (Restore(0, written_ns // 1_000_000_000, written_ns // 1_000),)

@@ -131,5 +131,5 @@ def _read(home: Home, name: str) -> WorkerToken:
     data = read_private(path, FILE_BYTES_MAX, "file")
     try:
         return msgspec.json.decode(data, type=WorkerToken)
-    except msgspec.DecodeError as exc:
+    except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise ConfigError(f"{path} is not what `comity worker issue` writes: {exc}. Remove it") from exc

@@ -25,7 +25,7 @@ from comity.node.coalition.name_warnings import epoch_warnings
 from comity.node.coalition.next_epoch_drafts import ballot_key_of
 from comity.node.coalition.verifying import verified
 from comity.node.home.config import Config, read_config
-from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
+from comity.node.home.home import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.private_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
@@ -59,7 +59,7 @@ def home(examined: Examination) -> list[DoctorFinding]:
     if not os.access(place.path, os.R_OK | os.X_OK):
         owner = f"#{place.path.stat().st_uid}"
         text = f"this user cannot read {place.path}: run the node and the doctor as its owner, user {owner}"
-        return [wrong("home", text, f"sudo -u '{owner}' comity node doctor --home {place.path}")]
+        return [wrong("home", text, f"sudo -u '{owner}' comity node doctor --home {place.word}")]
     examined.entered = True
     try:
         place.require_private()
@@ -84,13 +84,15 @@ def settings(examined: Examination) -> list[DoctorFinding]:
 def keys(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the keys of a running node exist, are private, and match their public files."""
     problems: list[DoctorFinding] = []
-    for name in (NODE_KEY, TRANSPORT_KEY):
+    for name in (NODE_KEY, TRANSPORT_KEY, *(kept.stem for kept in examined.home.ballot_keys())):
         path = examined.home.key(name)
         try:
             examined.keys[name] = load_key(path).public
         except ConfigError as exc:
-            renewed = f"comity key lost node --home {examined.home.word} --organization-key FILE"
-            mended = f"chmod 600 {word(path)}" if "chmod" in str(exc) else renewed
+            cure = f"comity key lost node --home {examined.home.word} --organization-key FILE"
+            if name.startswith(BALLOT_KEY):
+                cure = f"mv {word(path)} {word(path.with_suffix('.damaged'))}"
+            mended = f"chmod 600 {word(path)}" if "chmod" in str(exc) else cure
             if path.exists() and not os.access(path, os.R_OK):
                 # A command that ran as another user, such as root, has written it.
                 mended = f"sudo chown --reference {examined.home.word} {word(path)}"
@@ -240,7 +242,7 @@ def _is_mute(examined: Examination, file: CoalitionFile, config: Config) -> bool
     named = ballot_key_of(epoch_of(file.epochs[-1]), member)
     own = examined.keys.get(NODE_KEY)
     known = {node.key for entry in file.members if entry.id == member for node in entry.nodes}
-    known |= {load_key(kept).public for kept in examined.home.ballot_keys()}
+    known |= {key for name, key in examined.keys.items() if name.startswith(BALLOT_KEY)}
     if epoch is None or own is None or named in {None, own, *known}:
         return False
     record = certificate_for(file.of_kind("node_certificate"), config.node, own)

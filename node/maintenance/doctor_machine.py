@@ -158,12 +158,12 @@ def disk(examined: Examination) -> list[DoctorFinding]:
     try:
         free = shutil.disk_usage(place).free
     except OSError as exc:
-        return [wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")]
+        return [wrong("disk", f"{place}: {exc.strerror or exc}", f"df {word(place)}")]
     text = f"{free // 1_048_576} MiB are free on the store's disk"
     if free < FREE_BYTES_MIN:
-        return [wrong("disk", f"{text}: a node that cannot write stops", f"df {place}")]
+        return [wrong("disk", f"{text}: a node that cannot write stops", f"df {word(place)}")]
     if free < FREE_BYTES_WARN:
-        return [warning("disk", text, f"df {place}")]
+        return [warning("disk", text, f"df {word(place)}")]
     return [ok("disk", text)]
 
 

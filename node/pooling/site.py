@@ -86,7 +86,8 @@ class Site:
                     )
             except BaseException:
                 if is_new:
-                    await trio.Path(data.memory).unlink(missing_ok=True)
+                    with trio.CancelScope(shield=True):
+                        await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
             offer = await service.call(offers.publish, core, self.home, form, body)
         self._stamps[offer.id] = data.stamp

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import EVERY, classes_given, plain_keys, unpacked
 from comity.node.client.audit_mode_file import EVERYTHING
@@ -14,6 +15,7 @@ from comity.node.client.problems import Refused
 from comity.node.coalition.unclassed_columns import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
+from comity.node.facts.approvers import classes_held
 from comity.node.facts.assets import named_here
 from comity.node.facts.audit_mode_outcomes import (
     ALIVE,
@@ -25,6 +27,7 @@ from comity.node.facts.audit_mode_outcomes import (
     state_foreseen,
 )
 from comity.node.facts.automation_credentials import usual_realm
+from comity.node.facts.code_reviews import chain_now
 from comity.node.messages.catalogue import page_for
 from comity.node.messages.escaping import word
 from comity.node.messages.remedies import completed
@@ -276,6 +279,5 @@ def _without_lineage(core: CoalitionCore, seen: Seen) -> str:
 
 
 def _class_has_holder(core: CoalitionCore, name: str) -> bool:
-    now = core.clock.now()
-    held = (r.body for r in core.holdings.every(Credential))
-    return any(name in body.classes and body.not_before <= now < body.not_after for body in held)
+    held = (r for r in core.holdings.every(Credential) if name in classes_held(core, r.body.classes))
+    return any(isinstance(chain_now(core, record.id), Chain) for record in held)

@@ -380,6 +380,7 @@ def _draft(
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.next_epoch_drafts import draft_successor
     from comity.node.coalition.signed_successors import note_drafted
+    from comity.node.coalition.warnings import warning
     from comity.node.signing.hand import now
     from comity.node.signing.known_names import known_members
 
@@ -397,7 +398,7 @@ def _draft(
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or ())),
         *misspelt_assets(files, known_assets(at)),
-        *newly_shared(hand, file),
+        *(warning(str(out), "assets_shared", sentence, "") for sentence in newly_shared(hand, file)),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
     ]
     drafted, file = file, sign_draft(file, author, read_card(hand.home.card), now())

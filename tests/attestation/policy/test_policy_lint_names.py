@@ -416,3 +416,8 @@ def test_the_command_knows_the_classification(tmp_path: Path) -> None:
         "problems"
     ]
     assert [(p["code"], p["hint"]) for p in problems] == [(UNKNOWN, "clinic.example/released?")]
+
+
+def test_a_condition_may_name_an_action(names: PolicyNames) -> None:
+    rule = '@id("x") permit (principal, action, resource) when { action == Action::"include" };'
+    assert told(rule, names) == []

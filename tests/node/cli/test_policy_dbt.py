@@ -209,3 +209,13 @@ def test_lint_names_what_is_left_open(place: Path) -> None:
         ("/staging/renamed", "phone"),
     ]
     assert f"no class reaches Email (contact in {NORTH}/orders)" in comity(*words).output
+
+
+def test_a_plain_column_passes_no_class_on(place: Path) -> None:
+    below = model("outside", {}) | {"depends_on": {"nodes": ["model.shop.report"]}}
+    policy = POLICY + 'column_classes = { plain = ["email"] }\n'
+    words = write(place, model("report", {"email": {}}), below, policy=policy)
+    assert not {"/outside", "/report"} & {
+        gap["asset"].removeprefix(NORTH)
+        for gap in comity(*words, "--home", make_member(place, NORTH).path, "--json").json["left_open"]
+    }

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import trio
 
+import houses
 from api_calls import solo, step, submit
 from comity.node.client import NodeClient
 from comity.node.client.governance_forms import DecisionTrialAnswer, OutdatedAsset
@@ -278,3 +279,11 @@ def test_our_own_policies_are_clean(place: Path) -> None:
     for folder in (ROOT / "scripts/demo_main/site", place / "site"):
         words = ("policy", "lint", folder / "policy.toml", "--taxonomy", folder / "taxonomy.toml", "--strict")
         assert "0 errors, 0 warnings." in comity(*words).output
+
+
+def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.cli.membership.draft_consequences.newly_shared", lambda *_: ["Shared."])
+    home = houses.found(place, (NORTH,))[NORTH]
+    comity("policy", "template", place / "new")
+    words = ("policy", "publish", place / "new/policy.toml", "--home", home.path)
+    assert "Shared." in comity(*words, "--out", place / "next.toml").output

@@ -63,6 +63,8 @@ def test_the_coalition_file_learns_who_has_an_address() -> None:
     assert kept_addresses((), local) == kept_addresses(local, local) == kept_addresses(local, None) == local
     assert kept_addresses((HERE,), (THERE,)) == (HERE,)
     assert kept_addresses((HERE,), ()) == ()
+    assert kept_addresses((), (HERE,) * 9) == (HERE,) * 8
+    assert kept_addresses((), local * 9) == local * 8
 
 
 def test_the_addresses_of_the_coalition_file_come_first() -> None:

@@ -280,3 +280,9 @@ def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
     eventually(lambda: sql(study, "SELECT * FROM regained") and sql(study, "SELECT * FROM cursors"))
     assert sql(own, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
     assert no_cursors(own) == no_cursors(study) == []
+
+
+@pytest.mark.quick
+def test_a_note_with_invalid_utf8_is_damaged(tmp_path) -> None:
+    (tmp_path / "restored.json").write_bytes(b'[{"key": "\xff"}]')
+    assert "has not confirmed" in undone(Home(tmp_path))[0]

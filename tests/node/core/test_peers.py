@@ -137,3 +137,10 @@ def test_a_member_that_was_dismissed_still_learns_of_it_when_its_certificate_has
     assert node in {peer.name for peer in peers_from(core, {})}
     core.admit([world[BOARD].revoke(world[BOARD].certificate.id)])
     assert node not in {peer.name for peer in peers_from(core, {})}
+
+
+@pytest.mark.parametrize("more", [ADDRESS, "/ip6/2001:db8::1%eth0/tcp/1", "/ip4/192.0.2.1/tcp/0", "words"])
+def test_unusable_and_surplus_addresses_are_left_out(more: str) -> None:
+    known = dict.fromkeys(HONEST, (more, *[ADDRESS] * 8))
+    peers = peers_from(north_knows(World()), known)
+    assert {peer.addresses for peer in peers if peer.name in HONEST} == {(ADDRESS,) * 8}

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 from rich.console import Console
 
 from comity.node.cli.rules.audit_mode import say_report
@@ -23,13 +24,13 @@ from comity.node.intents.drafting.drafts import is_observed
 from comity.node.intents.runs.audit_mode_counting import DAYS_KEPT, AuditModeCounter, note_alive
 from comity.node.intents.runs.held_run_updates import remember
 from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
-from comity.node.views.audit_mode_report import report
+from comity.node.views.audit_mode_report import _class_has_holder, report
 from comity.node.views.uses import Period, uses
-from comity.protocol.bodies.governance import Policy
+from comity.protocol.bodies.governance import AuthorityClass, Policy
 from comity.protocol.writing.identifiers import pattern_matches, sha256
 from memory_network import MemoryNetwork
-from nodes import RunningNode, TrioClock
-from world import FOUR, NORTH, RULES, World, policy_body
+from nodes import RunningNode, TrioClock, still
+from world import FOUR, NORTH, RULES, World, policy_body, taxonomy_body
 
 DAY = 86_400
 
@@ -439,3 +440,14 @@ def test_the_last_command_for_an_asset_counts() -> None:
                 assert observed.covers(asset) == expected, (before, pattern, is_start, asset)
             assert not observed.patterns or not observed.patterns[0].startswith("!")
             states.add(observed)
+
+
+@pytest.mark.parametrize("held", ["office", "deputy"])
+def test_a_class_has_a_holder_until_the_revocation(held: str) -> None:
+    classes = (AuthorityClass("office", 1), AuthorityClass("deputy", 1, within="office"))
+    world = World(taxonomy=replace(taxonomy_body(), classes=(*taxonomy_body().classes, *classes)))
+    core, credential = still(world, NORTH), world[NORTH].credential("operator/x", classes=(held,))
+    core.admit([credential])
+    assert _class_has_holder(core, "office")
+    core.admit([world[NORTH].revoke(credential.id)])
+    assert not _class_has_holder(core, "office")

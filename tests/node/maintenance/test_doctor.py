@@ -648,3 +648,17 @@ def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeyp
     (warned,) = [each for each in looked(home) if each.check == "policies" and each.verdict == "warning"]
     assert warned.command.startswith("comity policy publish")
     assert "\nrequire_published_rules = true" in home.config.read_text()
+
+
+def test_a_damaged_ballot_key_is_named(home: Home) -> None:
+    home.key("ballot-1").touch(0o600)
+    assert the(looked(home), "keys").command.startswith(f"mv {home.key('ballot-1')} ")
+
+
+def test_folders_that_cannot_be_read_are_quoted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    examined = Examination(Home(place / "a b"), SystemClock(), {})
+    findings = doctor_machine.disk(examined)
+    examined.home.path.mkdir()
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    findings += doctor_home.home(examined)
+    assert [finding.command.endswith("/a b'") for finding in findings] == [True, True]

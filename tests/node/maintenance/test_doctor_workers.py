@@ -20,7 +20,7 @@ from comity.node.home.address import host_and_port
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files
-from comity.node.home.worker_tokens import issue
+from comity.node.home.worker_tokens import issue, list_tokens
 from comity.node.maintenance.config_check import check_home
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination
 from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers
@@ -115,3 +115,10 @@ def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: Home) -> N
     assert "no asset relased is in any policy in force: did you mean released?" in said.errors
     with socket.create_server(host_and_port(read_config(home.config).workers_listen)):
         assert "No node" not in comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
+
+
+def test_a_token_with_invalid_utf8_is_damaged(home: Home) -> None:
+    issue(home, "etl", (), "production", 1, 2)
+    home.worker("etl").write_bytes(b'{"name": "\xff"}')
+    with pytest.raises(ConfigError, match="Remove it"):
+        list_tokens(home)
