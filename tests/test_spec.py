@@ -66,7 +66,9 @@ CALLS: Mapping[str, tuple[int, str]] = {
     "Problem": (0, NODE),
     "TermForm": (0, NODE),
     "_not_admitted": (0, NODE),
+    "report_term": (0, NODE),
     "unwritable": (0, BRIDGE),
+    "held": (0, BRIDGE),
     "Done": (0, BRIDGE),
     "StatementError": (0, BRIDGE),
 }

@@ -103,7 +103,8 @@ def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[C
             data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
         )
         key, vouched = key_of(case.intent, group, crossing), crossing.vouched
-        if vouched and key and vouched.coalition in vouchers.recognitions and vouchers.has(key):
+        has_voucher = key is not None and vouchers.has(key)
+        if has_voucher and vouched is not None and vouched.coalition in vouchers.recognitions:
             tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
             state = msgspec.structs.replace(state, tier=tier, weight=vouched.state.weight)
         elif len(governance.epoch.members) > 1:

@@ -132,7 +132,10 @@ def vouchings(
     for asset, origin, key in crossings_behind(intent, groups, find):
         if key in held:
             origins[asset, held[key].record.id].add(origin)
-    return [VouchedOrigins(asset, tuple(sorted(origins[asset, i])), by_id[i]) for asset, i in sorted(origins)]
+    return [
+        VouchedOrigins(asset, tuple(sorted(origins[asset, voucher])), by_id[voucher])
+        for asset, voucher in sorted(origins)
+    ]
 
 
 def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:

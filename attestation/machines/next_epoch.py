@@ -273,7 +273,10 @@ class EpochDrafts:
     def _sign_choice(self, voice: tuple[Signer, bytes], kind: str, choice: Choice, now: int) -> SignedRecord:
         signer, certificate = voice
         form = Commit if kind == "commit" else Prepare
-        body = form(NO_SALT, self._holdings.epoch.id, choice.ballot, choice.epoch, certificate)
+        previous = self._holdings.epoch.id
+        body = form(
+            NO_SALT, previous=previous, ballot=choice.ballot, epoch=choice.epoch, certificate=certificate
+        )
         return replace(self._author, signer=signer).write(kind, body, now, subject=(choice.epoch,))
 
 

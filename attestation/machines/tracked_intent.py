@@ -164,7 +164,7 @@ class News:
 
 def pause_after(asks: int) -> float:
     """The pause after the next ask that is not answered, if this number of asks came before it."""
-    return min(ASK_BACKOFF_S_MIN << min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
+    return min(ASK_BACKOFF_S_MIN * 2.0 ** min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
 
 
 def next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:

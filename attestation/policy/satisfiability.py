@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
-from comity.attestation.policy.cedar_errors import ATTRIBUTES
 from comity.attestation.policy.possible_values import BoolDomain, Domain, IntegerDomain, SetDomain, TextDomain
 from comity.attestation.policy.rules import Action
 from comity.attestation.policy.text_positions import Expression, attribute, chain
@@ -42,7 +41,17 @@ parts beyond it count as possible."""
 
 _Narrow: TypeAlias = Callable[[Domain], Domain | None]
 _CLASSES: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
-_TRUTHS: Final = {*ATTRIBUTES["context"], "named"} - {*INTEGERS, *TEXTS, *SETS}
+_TRUTHS: Final = (
+    "code_by_agent",
+    "external_effect",
+    "fresh",
+    "input_marked",
+    "input_vouched",
+    "named",
+    "reversible",
+    "solo",
+    "ticket",
+)
 
 
 @dataclass(frozen=True)
@@ -467,7 +476,8 @@ def _ranges(
     elif (one_least >= other_most) if wanted else (one_most < other_least):
         return None
     left_of: State | None = state
-    for attr, value, is_left in ((left[0], right[1], True), (right[0], left[1], False)):
+    (one, one_range), (other, other_range) = left, right
+    for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
         if left_of is not None and _key(attr) and value[0] == value[1]:
             bounded = partial(_bounded, operator=operator, value=value[0], is_left=is_left, wanted=wanted)
             left_of = _with(left_of, _key(attr), bounded)

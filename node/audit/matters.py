@@ -89,8 +89,10 @@ def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
 
 def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
     """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
-    about = [version] if version is not None and _is_version(version) else []
-    about = [v for v in about if named_by(observation) in (v.id, subject_of(v.body.asset))]
+    about: list[Stored] = []
+    if version is not None and _is_version(version):
+        fits = named_by(observation) in (version.id, subject_of(version.body.asset))
+        about = [version] if fits else []
     named = (find(id_of(text)) for text in approvals_named(observation.body))
     wanted = (RELEASED_TO, "approved", observation.header.subject)
     statements = (record for record in named if record and is_about_copies(record))

@@ -104,7 +104,8 @@ def carried_over(
             if target.id == credential.id:
                 return ""
             if _applies(restores, record, target, link, is_earlier=link is not credential):
-                state = "revoked" if isinstance(record.body, Revocation) else state or "suspended"
+                is_revoked = state == "revoked" or isinstance(record.body, Revocation)
+                state = "revoked" if is_revoked else "suspended"
     return state
 
 

@@ -344,6 +344,7 @@ class Service:
                 case OutgoingAsk():
                     self._start(self._send_ask, message)
                 case OutgoingOffer():
+                    # Nobody reads the answers.
                     for member in message.members:
                         self._start(self.answer_of, member, message.frame)
 

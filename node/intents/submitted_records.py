@@ -143,9 +143,9 @@ def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
     named = [held for held in held_runs(core) if held.origin == ticket.body.run and not is_signed(core, held)]
     credential = core.holdings.get(ticket.authority, Credential)
     for held in named:
-        why = "its credential is not known here"
-        if credential is not None:
-            why = why_refused(core, held, credential)
+        why = (
+            "its credential is not known here" if credential is None else why_refused(core, held, credential)
+        )
         if why:
             raise Refused("record_refused", f"run {held.run} would be refused with this ticket: {why}", 422)
     for held in named:

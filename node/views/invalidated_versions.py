@@ -167,7 +167,7 @@ def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionRepor
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
 
-    def term(code: str, text: str, **about: str) -> TermForm:
+    def report_term(code: str, text: str, **about: str) -> TermForm:
         return TermForm(code, {"member": row["member"], **about}, message=f"{row['member']} {text}")
 
     if record is not None and says_out_of_date(record.body):
@@ -175,20 +175,20 @@ def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionRepor
         why = (
             f"it was made from {_input_named(core, version, named)}" if named else "a list has changed since"
         )
-        return term(OUT_OF_DATE, f"reports that it is out of date: {why}")
+        return report_term(OUT_OF_DATE, f"reports that it is out of date: {why}")
     if row["claim"] == ANCESTOR_FAILED:
         source = _input_named(core, version, str(parameters.get("input", "")))
         text = f"reports that its input was invalidated or tainted later: {source}"
-        return term("input_marked", text, input=source)
+        return report_term("input_marked", text, input=source)
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
         checks = ", ".join(check["code"] for check in row["checks"])
         looked = f" ({checks})" if checks else ""
-        return term(code, f"found that it does not verify{looked}", checks=checks)
+        return report_term(code, f"found that it does not verify{looked}", checks=checks)
     if row["outcome"] != "failed":
-        return term(code, f"has said of it: {row['outcome']}")
+        return report_term(code, f"has said of it: {row['outcome']}")
     check = str(parameters.get("check", row["claim"]))
-    return term(code, f"found that the check {check} fails", check=check)
+    return report_term(code, f"found that the check {check} fails", check=check)
 
 
 def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:

@@ -90,8 +90,13 @@ class Bounds:
 _WIDE: Final = Bounds(
     CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
 )
-_NARROW: Final = Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S)
-BOUNDS: Final = {edition: _NARROW if edition is Edition.FIRST else _WIDE for edition in Edition}
+BOUNDS: Final = {
+    Edition.FIRST: Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
+    Edition.SECOND: _WIDE,
+    Edition.THIRD: _WIDE,
+    Edition.FOURTH: _WIDE,
+    Edition.FIFTH: _WIDE,
+}
 CHANGES: Final = {
     Edition.FIFTH: (
         (

@@ -55,10 +55,13 @@ def table_names(tree: Any) -> list[list[str]]:
             continue
         if kind.endswith("_NODE") and kind not in _QUERIES:
             raise StatementError("not_a_query", f"{kind.partition('_')[0]} is not run here: write one SELECT")
-        name = part["function"].get("function_name") if kind == "TABLE_FUNCTION" else None
-        if kind == "TABLE_FUNCTION" and name not in TABLE_FUNCTIONS:
-            why = f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
-            raise StatementError("not_a_query", why)
+        if kind == "TABLE_FUNCTION":
+            name = part["function"].get("function_name")
+            if name not in TABLE_FUNCTIONS:
+                why = (
+                    f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
+                )
+                raise StatementError("not_a_query", why)
         if kind == "SHOW_REF" and not part.get("query"):
             raise StatementError("not_a_query", "SHOW is not run here: the tool `assets` lists the tables")
         if kind == "BASE_TABLE":

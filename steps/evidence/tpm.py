@@ -121,11 +121,13 @@ class Connection:
             raise OSError(errno.EIO, "an earlier command has no answer")
         self.waiting = True
         os.write(self.descriptor, request)
-        answer = b""
+        answer, malformed = b"", OSError(errno.EPROTO, "the answer is not that of a TPM 2.0")
         while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
-            more = b"" if size > MESSAGE_BYTES_MAX else read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
+            if size > MESSAGE_BYTES_MAX:
+                raise malformed
+            more = read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
             if not more:
-                raise OSError(errno.EPROTO, "the answer is not that of a TPM 2.0")
+                raise malformed
             answer += more
         self.waiting = False
         return answer

@@ -6,7 +6,8 @@ versions is in place. The node decides at every read whether a version may be re
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from comity.protocol.errors import DecodeError
@@ -30,7 +31,8 @@ class Generation:
         """Whether this version was made after the other one. False if they belong to different coalitions or slots."""
         if other is None:
             return False
-        return self == replace(other, number=self.number) and self.number > other.number
+        slot_of = attrgetter("coalition", "member", "asset", "partition")
+        return slot_of(self) == slot_of(other) and self.number > other.number
 
 
 def generation_of(sidecar: bytes) -> Generation | None:

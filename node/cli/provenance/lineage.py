@@ -301,7 +301,9 @@ def export(
     def say(console: Console) -> None:
         epoch = len(bundle.epochs) - 1
         console.print(
-            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes.",
+            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
+        )
+        console.print(
             f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}",
             "Anybody who has that roots file can do the same, without a node.",
             f"After a change of rules, this bundle needs the earlier roots: comity coalition roots --epoch {epoch}",

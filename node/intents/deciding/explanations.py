@@ -399,6 +399,6 @@ def _outcome(
     if "held" in outcomes and "refuse" not in outcomes:
         return "held"
     if outputs:
-        modes = {*outcomes, *(output.mode for output in outputs)}
-        return "execute" if is_whole and modes == {"execute"} else "restrict"
+        is_unrestricted = is_whole and all(output.mode == "execute" for output in outputs)
+        return "execute" if is_unrestricted and outcomes == {"execute"} else "restrict"
     return "defer" if "defer" in outcomes and "refuse" not in outcomes else "refuse"

@@ -527,7 +527,8 @@ def _only_staged(versions: list[Version]) -> list[Version]:
 def _verified(
     staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: DeclaredColumns
 ) -> MeasuredVersion:
-    digest, names, rows = staged.digest, require_within(result, permitted), len(table)
+    names = require_within(result, permitted)
+    digest, rows = staged.digest, len(table)
     subjects = require_declared(result, table.schema, declared)
     return MeasuredVersion(digest.digest, digest.size, digest.media_type, rows, names, subjects=subjects)
 
