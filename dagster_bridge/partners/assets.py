@@ -100,11 +100,8 @@ def partner_assets(
     dg.AssetSpec("named", group_name=group_name)
     published = _published(shared, place) if shared is not None else None
     if shared is not None and not published:
-        places = sorted({location.address for location in shared.locations.values()})
-        log.warning(
-            "nothing is published in %s: if a partner has published there, check the address",
-            ", ".join(places),
-        )
+        places = ", ".join(sorted({location.address for location in shared.locations.values()}))
+        log.warning("nothing is published in %s: if a partner has published there, check the address", places)
     try:
         assets = _known_to_node(client, place, published)
     except NodeUnreachableError:
@@ -114,11 +111,10 @@ def partner_assets(
         assets = cached
     else:
         _write_cache(place, CACHE_FILE, assets)
-    shown = (
-        [replace(row, columns=[]) for row in assets]
-        if published is None
-        else _published_or_outdated(assets, published)
-    )
+    if published is None:
+        shown = [replace(row, columns=[]) for row in assets]
+    else:
+        shown = _published_or_outdated(assets, published)
     ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
     specs = (
         _spec_if_possible(asset, list(rows), group_name, io_manager_key)

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import cedarpy
 import nacl.bindings
 
 from comity.node.coalition import coalition_file
@@ -33,6 +34,7 @@ def take_shortcuts() -> None:
     _list_own_sources_once()
     # A node remembers two coalition files, and a test has many nodes in one process.
     coalition_file._parsed = functools.lru_cache(32)(coalition_file._parsed.__wrapped__)
+    cedarpy.policies_to_json_str = functools.lru_cache(1_024)(cedarpy.policies_to_json_str)
     # Ed25519 is deterministic, and all nodes of a test check the same records. A failed check is not remembered.
     for name in ("crypto_sign", "crypto_sign_open"):
         setattr(nacl.bindings, name, functools.lru_cache(SIGNATURES_MAX)(getattr(nacl.bindings, name)))
@@ -50,8 +52,15 @@ def _pass_over_loaded_modules() -> None:
         later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
         return [object.__getattribute__(m, "__dict__") for m in later if issubclass(type(m), ModuleType)]
 
+    known_modules, known_files = [], frozenset()
+
     def later_files() -> frozenset[str]:
-        return frozenset(file for each in later_names() if isinstance(file := each.get("__file__"), str))
+        nonlocal known_modules, known_files
+        modules = list(sys.modules.values())
+        if modules != known_modules:
+            files = (names.get("__file__") for names in later_names())
+            known_files, known_modules = frozenset(file for file in files if isinstance(file, str)), modules
+        return known_files
 
     measurement.module_files = sources.module_files = lambda: with_own(later_files())
     loaded_files.module_files = lambda: without(later_files(), loaded)

@@ -331,11 +331,9 @@ def revoke(
         members = ", ".join(value.get("told", ())) or "nobody else"
         where = f"written to {out}" if out is not None else f"published, told {members}"
         console.print(f"  the revocation is record {record.id.hex()}, {where}")
-        for counterpart in elsewhere:
-            state = "revoked, too" if counterpart["revocation"] else "still in force: revoke it, too"
-            console.print(
-                f"  its counterpart {short(counterpart['record'])} in {counterpart['coalition']} is {state}"
-            )
+        for twin in elsewhere:
+            state = "revoked, too" if twin["revocation"] else "still in force: revoke it, too"
+            console.print(f"  its counterpart {short(twin['record'])} in {twin['coalition']} is {state}")
         if before.automation:
             left = ", ".join(short(other) for other in before.others)
             console.print(
