@@ -1,4 +1,4 @@
-"""The engines of this release, one for each edition, and their ids.
+"""Computes the id of each edition's engine by judging its conformance vectors, and finds an engine by its id.
 
 The id of an engine is the digest of its results on the published conformance vectors. Package versions are informative
 only: two engines are the same engine if they judge the vectors alike, to the byte.

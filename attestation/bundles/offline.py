@@ -1,5 +1,6 @@
-"""Verifies a bundle offline. A stranger needs only the bundle and the roots.
+"""Verifies a bundle offline for `comity verify`, judges its votes again, and collects the facts of the report.
 
+A stranger needs only the bundle and the roots.
 There are two levels. `signed`: every signature, chain, certificate and content rule checks. `re-judged`: in addition,
 every vote that the targets rest on was judged again from the bundle, with the same result to the byte.
 

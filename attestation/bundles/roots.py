@@ -1,5 +1,6 @@
-"""Roots: a small file that pins the coalition and the newest epoch that a verifier trusts.
+"""Reads and writes `roots.toml` for `comity verify --roots`, and computes and compares its fingerprint.
 
+The file pins the coalition and the newest epoch that a verifier trusts.
 The verifier gets this file through another channel than the bundle. People compare its fingerprint. A bundle can
 replace the file only for a verifier that knows the fingerprint.
 """

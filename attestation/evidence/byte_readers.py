@@ -1,4 +1,7 @@
-"""Bounded readers for the bytes of evidence: a cursor, and DER. They raise `UnsoundError` and nothing else."""
+"""Reads the bytes of evidence with a bounded cursor or as DER, and compares the evidence's nonce.
+
+The readers raise `UnsoundError` and nothing else.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""X.509 certificates and revocation lists, read with the project's own DER reader so that all peers agree.
+"""Parses X.509 certificates and revocation lists from DER or PEM, and checks the signature of each.
 
+It uses the project's own DER reader, so that all peers agree.
 `chains.py` walks from a certificate to a root. Spec: docs/spec/hardware.md.
 """
 

@@ -1,4 +1,4 @@
-"""The walk from a certificate to a trusted root, with validity and revocation.
+"""Finds the chain from a device's certificate to a trusted root, and checks its length, dates and revocation.
 
 A root is a trusted key. Its certificate only supplies the key and a name, so its dates and signature are not checked.
 

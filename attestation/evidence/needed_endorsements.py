@@ -1,4 +1,7 @@
-"""Which of many endorsements one piece of evidence needs. The requester chooses, and no judgement depends on how."""
+"""Selects the endorsements (certificates, revocation lists, collateral) that one piece of evidence needs.
+
+The requester chooses, and no judgement depends on how.
+"""
 
 from __future__ import annotations
 

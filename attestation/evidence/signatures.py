@@ -1,4 +1,7 @@
-"""Public keys and signature checks. Only this module calls `cryptography`, and only for its primitives."""
+"""Checks the ECDSA and RSA signatures of hardware evidence, and limits curves and key sizes.
+
+Only this module calls `cryptography`, and only for its primitives.
+"""
 
 from __future__ import annotations
 

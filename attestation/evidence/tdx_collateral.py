@@ -1,4 +1,4 @@
-"""Intel's signed statements on which firmware is current, and the comparison of a TDX quote with them.
+"""Judges a TDX quote's firmware by Intel's signed collateral: TCB info and the quoting enclave's identity.
 
 The files are those of Intel's service, or the bundle in JSON that dcap-qvl makes of them. Spec: docs/spec/hardware.md.
 """

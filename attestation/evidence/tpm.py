@@ -1,4 +1,6 @@
-"""The verifier of TPM 2.0 quotes. The judgement adds whether the attestation key is in the certified TPM.
+"""Verifies TPM 2.0 quotes and their registers, and tells hardware TPMs from software TPMs by their maker.
+
+The judgement adds whether the attestation key is in the certified TPM.
 
 Spec: docs/spec/tpm.md.
 """

@@ -1,4 +1,6 @@
-"""The question that a verifier gets, and its answer: a line for each check, with the highest tier that it allows.
+"""Defines a verifier's context and verdict, digests the platform, and applies the minimum of `--firmware`.
+
+A verdict has a line for each check, with the highest tier that it allows.
 
 Spec: docs/spec/hardware.md.
 """

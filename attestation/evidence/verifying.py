@@ -1,4 +1,7 @@
-"""The entry to the verifiers. It imports a verifier when evidence of its kind first arrives."""
+"""Calls the verifier for a kind of evidence, recognises files of endorsements and roots, and words caveats.
+
+It imports a verifier when evidence of its kind first arrives.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Signed notes, checkpoints and cosignatures, as C2SP defines them: signed-note, tlog-checkpoint, tlog-cosignature.
+"""Parses, signs and verifies the notes, checkpoints and cosignatures of logs, and parses verifier keys.
+
+C2SP defines them: signed-note, tlog-checkpoint, tlog-cosignature.
 
 Spec: docs/spec/logs.md section 2.
 """

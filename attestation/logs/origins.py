@@ -1,4 +1,4 @@
-"""The names of the logs of nodes, and the keys under which nodes sign and cosign checkpoints.
+"""Names a node's log (its origin) and its keys, and checks that the log's own node has signed a checkpoint.
 
 Spec: docs/spec/logs.md section 2.
 """

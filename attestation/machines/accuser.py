@@ -1,4 +1,4 @@
-"""The accuser: it decides which contradictions of other members are worth a proof, and writes the proof.
+"""Decides which double votes, asks or versions of other members get a proof of misbehaviour, and signs it.
 
 `comity.protocol.bodies.contradictions` defines contradictions. The judgement decides what follows from a proof.
 
@@ -42,6 +42,8 @@ def accuse(holdings: Holdings, author: Author, now: int) -> tuple[Contradiction,
 
     A node writes no proof against its own organization. These contradictions are returned without a proof, because the
     operator has to hear of them.
+    A call proves one contradiction per member and rule; further ones wait, as do those whose intent or permits are not
+    held. One is dropped beyond `PROOFS_OF_RULE_MAX`, or if the double votes already count in no known epoch.
     """
     contradictions: list[Contradiction] = []
     proved: set[tuple[str, str]] = set()

@@ -1,4 +1,4 @@
-"""The acknowledger: it acknowledges revocations that this node holds, and counts the members that did so, too.
+"""Acknowledges the revocations and suspensions that this node holds, and says when a quorum has done so.
 
 A revocation is effective once a quorum q of the n members has acknowledged it. At most n - q members have then not
 acknowledged it, and at most f of the others lie. Together these are fewer than q. So a permit that rests on the revoked
@@ -45,6 +45,7 @@ def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRec
     """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
 
     New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
+    Only a record whose author may take its subject back is acknowledged, even if it is a suspension that has ended.
     """
     owed: list[bytes] = []
     for adverse_id in holdings.acknowledged.take_new():
@@ -67,6 +68,8 @@ def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
     """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
 
     A record has no effect if votes skip it because there are too many about its subject.
+    Its signer must be of the subject's member: the organization, the subject's signer (any node for a voucher or an
+    offer), or a key above that signer. A suspension counts also after its end.
     """
     for subject in record.header.subject:
         target = holdings.get(subject)

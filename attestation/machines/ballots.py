@@ -1,4 +1,4 @@
-"""The rule of the ballots by which the members of an epoch choose the next one.
+"""Counts prepares and commits in the ballots on the next epoch, and says when a member may sign either.
 
 In a ballot, a member first *prepares* an epoch. When a quorum has prepared it, the member *commits* it. A quorum of
 commits in one ballot chooses the epoch. The rule never lets two epochs be chosen, in whatever order messages arrive and
@@ -81,7 +81,11 @@ class Ballots:
             self.add(record)
 
     def add(self, record: AnyRecord) -> None:
-        """Take a verified `prepare` or `commit`. Others, and those by keys without a say in this epoch, are ignored."""
+        """Take a verified `prepare` or `commit`. Others, and those by keys without a say in this epoch, are ignored.
+
+        A key has a say if the epoch lists it for ballots, or its organization has certified it since it was listed.
+        Distinct members count towards a quorum. A commit locks its member to the highest choice that it has committed.
+        """
         if not (is_a(record, Prepare) or is_a(record, Commit)):
             return
         body = record.body

@@ -1,5 +1,6 @@
-"""The carrier: a member of two coalitions that collects vouchers in the lower one, and publishes them in the upper one.
+"""Plans which vouchers a carrier collects, renews or revokes, and assembles them from the members' signatures.
 
+A carrier is a member of two coalitions. It collects in the lower one, and publishes in the upper one.
 There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `PendingVoucher`.
 
 Spec: docs/spec/recognition.md section 5.
@@ -77,7 +78,11 @@ class PendingVoucher:
         return len(self.words) >= self.epoch.quorum
 
     def take(self, member: str, answer: Answer) -> AskVoucherFrame | None:
-        """Take a member's answer. Returns the request once more if the member lacks records that are held."""
+        """Take a member's answer. Returns the request once more if the member lacks records that are held.
+
+        A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
+        is noted as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX` further requests.
+        """
         if isinstance(answer, RecordsFrame) and len(answer.records) == len(Word.__struct_fields__):
             word = Word(*answer.records)
             signer = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
@@ -129,7 +134,11 @@ class Carrier:
     author: Author
 
     def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
-        """Check crossings as the other members will. Returns the results by entry."""
+        """Check crossings as the other members will. Returns the results by entry.
+
+        Each result has the objection, if any, and the destinations wanted above to which all owners but the carrier
+        agree. There are no results until the lower coalition's policies have arrived.
+        """
         governance, to = self.lower.governance(), self.upper.epoch.coalition
         if governance is None:
             return {}
@@ -161,6 +170,8 @@ class Carrier:
         self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
     ) -> list[SignedRecord]:
         """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
+
+        Only vouchers that count now are revoked. The revocations are returned, and not yet published.
 
         Args:
             doubted: vouchers that are also revoked if one of their entries was not checked.

@@ -22,7 +22,11 @@ def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> s
 
 
 def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
-    """The vouchers of a carrier that count at t, beginning with the one that ends last."""
+    """The vouchers of a carrier that count at t, beginning with the one that ends last.
+
+    A voucher counts if it names this coalition and carrier, has not ended, and no adverse record strikes it. A quorum
+    must have signed it, in a coalition that is recognised at t and whose epochs include the recognised one.
+    """
     governance = holdings.governance()
     unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
     for record in (holdings.get(i, Voucher) for i in unended):

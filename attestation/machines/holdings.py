@@ -1,5 +1,6 @@
-"""The records that a member holds: verified on the way in, found again by id, subject and name.
+"""Admits, parks or rejects a member's records, indexes them, and keeps the epochs and policies in force.
 
+Records are verified on the way in, and found again by id, subject and name.
 The order of arrival does not matter. If the authority of a record has not arrived yet, the record is parked, up to a
 limit. It is looked at again when the authority arrives. A record that does not verify is rejected with the reason.
 """

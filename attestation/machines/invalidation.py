@@ -1,4 +1,4 @@
-"""The consequences of a version that was found wrong: its writer takes it back, and versions made from it are marked.
+"""Decides whether a wrong version is rolled back or quarantined, and which versions made from it are marked.
 
 This machine does no IO, like the other machines. The same records count against a version as against an input
 (`comity.attestation.judgement.adverse`), so a node acts only on records that voters would weigh, too. The order in
@@ -164,6 +164,8 @@ def take_back(
 
     The newest version of a slot is rolled back if the work is reversible, and an earlier version is cleared and has no
     more than the permit of this one allows. Otherwise the version is quarantined.
+    The only candidate is the last earlier version of the same realm that was not taken back. There is no rollback in
+    the realms `APART`, or if this version was restricted by a list: the list may have grown since the earlier one.
 
     Args:
         is_newest: whether the version counts as the newest of its slot.
@@ -251,6 +253,9 @@ def mark(
     - If an input is out of date and the version is not yet, the node writes a mark with that cause.
     - If every input is held, the node takes back those of its marks whose cause has ended. After `MARKS_MAX` marks the
       last mark stays.
+
+    An input is wrong if a finding or a mark counts against it, and out of date if a withdrawal has reached it. The
+    worst input or origin decides; out of date is worse than wrong.
 
     Args:
         origins: the origins of the crossings into the version, with what the writer knows of the data behind them.

@@ -1,4 +1,4 @@
-"""One organization's part in the choice of the next epoch: the drafts that it knows, and what it says in ballots.
+"""Keeps the drafts of the next epoch, reads their expiry and declines, and picks this member's vote in a ballot.
 
 A machine without IO. It has no state of its own beside the drafts: what is due follows from the records that are held
 and from the time. So a restart changes nothing.
@@ -123,6 +123,9 @@ class EpochDrafts:
     def take(self, record: SignedRecord) -> bool:
         """Take a draft, or more signatures for one. Returns whether anything was new.
 
+        Needless signatures are dropped. If the author has too many drafts that lack signatures, the oldest are dropped,
+        which may be this one.
+
         Raises:
             VerificationError, DecodeError: the record could not follow the newest epoch, or no member has drafted it.
         """
@@ -170,6 +173,10 @@ class EpochDrafts:
         """The `commit` that this organization may sign now, else its `prepare` in the newest open ballot, else None.
 
         Store it durably before it is sent, and ask again.
+        Only fully signed drafts that begin by `now + ASK_AHEAD_S` count. A commit needs a quorum's prepares, and no own
+        statement in a later ballot. A prepare needs a ballot after the member's last. After a commit, another draft is
+        prepared only if a quorum has prepared it in a ballot in between. A withdrawn or expired proposal is prepared
+        only if a quorum has prepared it.
         """
         epoch, ballots = self._holdings.epoch, self._holdings.ballots
         ready = {d.verified.id: d for d in self._fully_signed() if d.started <= now + ASK_AHEAD_S}
@@ -203,6 +210,7 @@ class EpochDrafts:
 
         An organization has one voice. If the key that the epoch lists is gone, the node that had it goes on with its
         new key, and the organization's other nodes stay silent.
+        An organization key of this epoch must have certified the new key, not before the old key was listed.
         """
         epoch, member = self._holdings.epoch, self._author.member
         listed = epoch.ballot_key(member)

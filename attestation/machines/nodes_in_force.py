@@ -1,4 +1,4 @@
-"""The nodes of the members, by the node certificates that are in force and were not taken back."""
+"""Selects the node certificates that are in force, have ended, or belong to former members; never revoked ones."""
 
 from __future__ import annotations
 

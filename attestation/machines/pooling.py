@@ -1,4 +1,4 @@
-"""The terms, offers and questions of pooled queries, as the records of one coalition have them.
+"""Finds the terms, offers and questions of pooled queries in a coalition's records, and says if they have ended.
 
 Spec: docs/spec/pooling.md.
 """

@@ -1,5 +1,6 @@
-"""Gather the records for an ask: every favourable record at hand that may help its intent, and those to send with it.
+"""Chooses the approvals, reviews and other records that an ask names and sends, and sets the wait for votes.
 
+It gathers every favourable record at hand that may help the intent.
 An ask may name more records than it needs, because the judgement uses only those that fit. The number of named records
 is limited. So the most important records come first, and each member has a share of the rest. The lineage of the inputs
 is not limited: an ask says that it relies on the lineage, without naming its records.
@@ -89,7 +90,12 @@ class RecordsForAsk:
 def gather(
     intent: VerifiedRecord[Intent], holdings: Holdings, t: int, offered: Iterable[AnyRecord] = ()
 ) -> RecordsForAsk:
-    """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence."""
+    """The records for an ask at t, in whole seconds. `offered` came with the intent: a launch ticket, evidence.
+
+    At most `RELIED_MAX` are named, in this order: credentials, offered records, owners' newest rules, vouchers, then
+    approvals and other support in fair shares by member. The lineage is named, before the rules, only if it has a gap
+    or in the first edition. Adverse records, and credentials that a restore has set aside, are left out.
+    """
     chosen: dict[bytes, AnyRecord] = {}
     awaited: set[bytes | str] = {intent.id, intent.body.credential}
 
@@ -147,7 +153,11 @@ def _helpful(
     holdings: Holdings,
     t: int,
 ) -> list[AnyRecord]:
-    """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on."""
+    """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on.
+
+    A release or a statement about code is left out if an adverse or rival record counts against it or its signer's
+    authority. From the third edition on, so are reference values and endorsements. Revoked reports on inputs are, too.
+    """
     observations = only(Observation, holdings.about(intent.id))
     # Declined approvals inform people, and are no evidence.
     about = [record for record in observations if not record.is_adverse() and record.body.claim != DECLINED]
@@ -179,6 +189,7 @@ def _code_statements(intent: VerifiedRecord[Intent], holdings: Holdings, t: int)
     """The statements in force about the code of an intent. Authors come first, because they limit who can review.
 
     A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
+    So is one that a restore has set aside, or with an adverse or rival record against it or its signer's credentials.
     """
     covered: dict[bytes, set[str]] = {}
     held: dict[bytes, VerifiedRecord[Observation]] = {}

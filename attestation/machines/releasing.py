@@ -1,5 +1,6 @@
-"""Whether a member may get a copy of a version now: by policy, by approvals, and by the word of the other owners.
+"""Decides whether a partner may get a copy of a version now, and signs approvals, declines and records of copies.
 
+A copy depends on policy, on approvals, and on the agreement of the other owners.
 People and organizations agree by an observation with the claim `released_to`. It always has an end. If it is about
 every version of an asset, its subject is a digest of the asset's name. If it is about one version, its subject is the
 actuation.
@@ -183,6 +184,8 @@ def copy_answers(
     """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
 
     Only people of the writer's organization count. A decline does not end, and counts against `EVERYBODY` too.
+    An approval must name this content, be within its period, and not be set aside by a restore. Either answer falls if
+    it or a credential above it is revoked or suspended. The classes are empty for outsiders, and for one's own work.
     """
     for observation in only(Observation, holdings.about(made.id)):
         to = observation.body.parameters.get(MEMBER)
@@ -213,6 +216,9 @@ def release_needs(
 
     An out-of-date version is never copied. Others lack nothing unless a policy has releases, or an offer or its terms
     demand approval. Then a copy needs the release of each data class, the approvals, and the other owners' agreement.
+    Nobody approves their own work. The classes of `each_version` and of an offer need a person of the writer to approve
+    this very content. An owner agrees with its organization key, or by a `release` transition for asset and purpose.
+    Writer, recipient and owners that never were members need not agree. Ended, revoked or suspended agreements lapse.
     """
     if out_of_date(holdings, version.id, t):
         return ReleaseNeeds(out_of_date=(version.body.asset,))
@@ -318,7 +324,11 @@ def _is_of_organization(governance: Governance, record: AnyRecord) -> bool:
 def _approver_classes(
     holdings: Holdings, governance: Governance, credential: bytes | None, version: VersionRecord, t: int
 ) -> tuple[str, ...]:
-    """The classes of authority for which a credential approves. Nobody approves copies of their own work."""
+    """The classes of authority for which a credential approves. Nobody approves copies of their own work.
+
+    Its chain must be valid at t, and share no subject or key with the requester's. It must allow `approve` for the
+    version's asset, realm and purpose.
+    """
     state, intent = version.header.governance, holdings.get(version.body.intent, Intent)
     if credential is None or state is None or intent is None:
         return ()

@@ -1,4 +1,4 @@
-"""The requester: from an intent to a permit, a refusal, or a deferral that goes on by itself.
+"""Asks for votes on an intent, signs its permit or refusal, and retries or expires it while it is deferred.
 
 A machine without IO: `handle(now, event) -> effects`. Only the requester's node opens a new t: when a record
 arrives that changes what can be relied on, when a silent member becomes reachable, or when votes timed out.
@@ -402,7 +402,10 @@ class Requester:
         return self._under_way.get(intent) if intent is not None else None
 
     def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
-        """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention."""
+        """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention.
+
+        The intent is then settled if the votes so far decide it, or all members have answered.
+        """
         tracked = self._tracked_of_ask(event.ask)
         if tracked is None or tracked.standing != "asking" or tracked.ask is None:
             return ()
@@ -569,7 +572,12 @@ class Requester:
     def _defer(
         self, now: float, tracked: TrackedIntent, undecided: Undecided, quorum: int
     ) -> tuple[Effect, ...]:
-        """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires."""
+        """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires.
+
+        If a vote is missing or the own vote refuses, it is asked for again after a pause that doubles. Up to
+        `HURRIES_MAX` pauses are short, for a member that is starting, in another or a changing epoch, or was sent
+        missing records.
+        """
         tracked.causes, tracked.needs = undecided.causes, undecided.needs
         if tracked.asks >= ASKS_PER_INTENT_MAX:
             # That was the last ask. Its causes and needs can still be shown.
@@ -664,6 +672,7 @@ class Requester:
 
         Other members judge by the same function of the same records. Records that change nothing cause no ask, because
         the number of asks is limited. The new records are noted as considered, so they are news only once.
+        Only mode, extent, obligations, needs and `live` are compared; other causes or weights alone are no change.
         """
         relied = gather(tracked.intent, self._holdings, int(now), tracked.offered)
         at_hand = self._ids_at_hand(tracked, relied)

@@ -1,4 +1,4 @@
-"""The parts of versions that rules have come to withhold since the versions were made.
+"""Finds the columns, obligations and refusals that newer policies or owners' rules add to an existing version.
 
 A version stays as it was made when the policies of its coalition become stricter. Its writer makes it again, and nobody
 reads such a column in the meantime. Everybody who holds the lineage of a version finds the same columns.
@@ -94,7 +94,12 @@ def stricter_since(
     intent: VerifiedRecord[Intent],
     permit: VerifiedRecord[Permit],
 ) -> StricterRules:
-    """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`."""
+    """Compare the policies and owners' rules in force with those of a version's permit, as in `columns_withheld`.
+
+    Only additions count: a new refusal, columns that are newly withheld or unlisted, and obligations that no earlier
+    one meets. A larger threshold meets a smaller, a fixed value meets any replacement of its column, and periods are
+    ignored.
+    """
     epoch = holdings.epochs[permit.body.epoch]
     is_same = set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}
     if is_same and not owners_with_new_rules(holdings, intent, permit):
@@ -202,7 +207,10 @@ def _outcomes(
     intent: VerifiedRecord[Intent],
     owners: Iterable[VerifiedRecord[OwnerPolicy]],
 ) -> list[Outcome]:
-    """The outcomes for a version of all policies of a governance, and of some owners' rules."""
+    """The outcomes for a version of all policies of a governance, and of some owners' rules.
+
+    All approvals, a ticket and fresh evidence are supposed. Rules that fail to evaluate give no outcome.
+    """
     bundles, asset, state = governance.bundles, version.body.asset, version.header.governance
     if state is None:
         return []

@@ -1,4 +1,4 @@
-"""One intent on its way to a decision, as its requester keeps it, and the news that may concern it.
+"""Keeps the requester's state of one intent in memory, and says which new records concern a waiting intent.
 
 Spec: docs/spec/decision.md section 1.
 """

@@ -1,4 +1,4 @@
-"""The voter: from an ask to this organization's vote.
+"""Answers an ask with this organization's vote, or abstains: wrong clock, other epoch, missing records, starting.
 
 A machine without IO: `handle(now, event) -> effects`. It keeps no timers and no deferred intents (law: only the
 requester opens a new t). A vote is an effect to store before the effect to send it; asked again about the

@@ -63,7 +63,11 @@ class VoucherChecker:
         self._standing: dict[str, dict[Key, AcceptedVoucher]] = {}
 
     def objection(self, crossing: ToVouch, to: bytes) -> Finding | None:
-        """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree."""
+        """The objection to a crossing; None if its versions are valid, sound and as stated, and all owners agree.
+
+        A version is unsound if a finding or a mark counts against it or a direct input. The carrier agrees by asking, a
+        member by a `cross` transition in force, and a stand-in if all of its vouchers list the destination as onward.
+        """
         holdings, governance = self._holdings, self._governance
         relied, lacking = lineage_of(crossing.versions, holdings.get)
         self.missing.update(lacking)
@@ -108,7 +112,11 @@ class VoucherChecker:
         return self._agrees[owner, to]
 
     def _vouchers_behind(self, versions: tuple[bytes, ...]) -> list[_CrossingVoucher]:
-        """The stand-ins that own some versions, each with the vouchers of its crossings."""
+        """The stand-ins that own some versions, each with the vouchers of its crossings.
+
+        A finding stands for a missing voucher, and None for a crossing that cannot have one. The list is empty if an
+        ancestor is not held. The vouchers are also added to `self.vouchers`.
+        """
         # The partitions of one step have the same ancestors, so thousands of them cost one search.
         records = ((version, self._holdings.get(version, Actuation)) for version in versions)
         steps = frozenset(
@@ -178,7 +186,12 @@ def _allows(voucher: AcceptedVoucher, wanted: Destination) -> bool:
 def decline_of(
     holdings: Holdings, statement: VoucherStatement, crossings: Sequence[ToVouch], now: int
 ) -> DeclineFrame | None:
-    """Why a member does not sign a statement; None if its records speak for it."""
+    """Why a member does not sign a statement; None if its records speak for it.
+
+    The statement must be of the current epoch, end within `VOUCHER_S`, and list exactly these crossings. Each version
+    must be valid, sound and as stated. All owners but the carrier must agree to the crossing and each onward
+    destination.
+    """
     governance, epoch = holdings.governance(), holdings.epoch
     if governance is None:
         return DeclineFrame("governance_missing")

@@ -1,4 +1,4 @@
-"""The SQL behind the intent of an agent, for the people who approve it.
+"""Fetches the SQL behind an agent's intent, from this node or a partner, for the people who approve it.
 
 A node keeps the statements of its own agents. It fetches a partner's statement each time that somebody looks, and never
 stores it.

@@ -1,4 +1,7 @@
-"""Split the records of a peer into small portions, so that waiting calls get a turn between them."""
+"""Splits records into frames to send and small portions to admit, and skips a record that crashes admission.
+
+Waiting calls get a turn between the portions.
+"""
 
 from __future__ import annotations
 

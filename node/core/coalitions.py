@@ -1,5 +1,6 @@
-"""The cores of one node, one for each of its coalitions, and what they know of each other.
+"""Holds a node's cores, tells which coalitions it has left, and refuses to sign after its disk was set back.
 
+`BaseCore` is the part of a core that the other cores see. There is one core for each coalition.
 Each core has a store of its own, so no request of a peer can reach the records of another coalition. All cores run in
 one thread. A version that several coalitions record has the same slot in each: writer, asset, partition, generation.
 """

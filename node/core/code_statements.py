@@ -1,6 +1,6 @@
-"""The lists of files behind the digests of code, and the delivery of statements about code to other members.
+"""Finds statements about code (reviews and authorships) in the store, and offers them to other members.
 
-Records have only digests. The lists come from this node's own steps and reviewers, and never leave the node.
+Records have only digests. The lists of files come from this node's own steps and reviewers, and never leave the node.
 
 Statements are not in the governance log, so no peer pulls them. The node offers them when they are signed, when a
 member connects, and when it defers an ask that lacks a review.

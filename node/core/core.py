@@ -1,5 +1,6 @@
-"""The core runs a node's machines on its store, in one thread, one call after the other.
+"""`CoalitionCore` runs voter and requester on the store, stores records and epochs, and resumes intents.
 
+It runs in one thread, one call after the other.
 No call waits for the network. Messages to peers are put into the outbox, which the service empties after every call.
 Records of the machines are stored before their messages are put into the outbox.
 """

@@ -1,4 +1,6 @@
-"""This node as a witness of the logs of other members' nodes. The functions run on the core.
+"""Cosigns the checkpoints of other members' nodes as their witness, and publishes proofs of two histories.
+
+The functions run on the core.
 
 Spec: docs/spec/logs.md sections 3 and 4.
 """

@@ -1,4 +1,4 @@
-"""The assets that a coalition has a say on. A node needs this while it cannot open the coalition.
+"""Says which assets a coalition may decide on while the node cannot open it, and words `governance_missing`.
 
 `comity.node.coalition.covered_asset_notes` keeps it in a file. Spec: docs/spec/crossing.md section 1.
 """

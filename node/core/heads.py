@@ -1,5 +1,6 @@
-"""Heads: the newest actuation of each slot that this node knows.
+"""Finds the newest version of each partition, for production or a preview, and notices overtaken intents.
 
+A head is the newest actuation of a slot that this node knows.
 A head decides which generation is asked for next and which version a step reads. An actuation without a permit must not
 become a head, whoever signed it.
 

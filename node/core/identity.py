@@ -1,4 +1,4 @@
-"""The identity of a node."""
+"""The names and signing keys of a running node in one coalition, with a check before each signature."""
 
 from __future__ import annotations
 

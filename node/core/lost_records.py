@@ -1,4 +1,4 @@
-"""Records of this organization that the node's store has lost, and that other members still hold.
+"""Chooses the own records to ask peers for after a restore or a power cut, and answers such requests of peers.
 
 A store that is a copy, or that was not closed before the machine went down, has a new incarnation and may lack its
 newest records. Governance records come back by the usual pull. For all others the node asks every member once. They are

@@ -1,5 +1,6 @@
-"""A node's part in the choice of the next epoch: it keeps the drafts, takes part in ballots, and takes what was chosen.
+"""Runs the ballots on the next epoch in a node: publishes votes, adopts the chosen epoch, waits after a restore.
 
+It also keeps the drafts, and the records of newcomers.
 The functions run on the core. The node's statements in a ballot are on disk before a peer gets them.
 
 Spec: docs/spec/epochs.md section 6.

@@ -1,4 +1,4 @@
-"""A witness that the settings name, reached by HTTP (C2SP tlog-witness).
+"""Calls a witness of `[witness] outside` over HTTP (C2SP tlog-witness), and words its failures.
 
 It gets the checkpoints of the node's log in each coalition, with their proofs. A URL may hold a secret, and an answer
 may repeat it. So no problem quotes a URL or an answer. Redirects are not followed.

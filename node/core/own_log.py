@@ -1,4 +1,4 @@
-"""The log of this node in one coalition: its beginning, its checkpoints, and the cosignatures of its witnesses.
+"""Begins the node's log in a coalition, signs checkpoints, checks cosignatures, and detects a disk that was set back.
 
 The store appends the leaves. No call waits for the network: `witnessing` sends the requests, and brings the replies.
 

@@ -1,4 +1,4 @@
-"""The other members' nodes: which of them are peers by their certificates, and which are connected."""
+"""Lists the peers to connect to from their certificates and addresses, and tracks which are connected since when."""
 
 from __future__ import annotations
 

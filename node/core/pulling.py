@@ -1,4 +1,6 @@
-"""Pull the governance records of another node, page by page. The functions run on the core.
+"""Keeps the cursor in each peer's governance records, and notes when a pull has caught up with that peer.
+
+The records come page by page. The functions run on the core.
 
 Spec: docs/spec/peer.md section 5.
 """

@@ -1,5 +1,6 @@
-"""The running node: the tasks that connect the core with its peers and with local programs.
+"""Runs a core's network tasks: sends asks, takes peers' requests, fetches and pulls records, and fires timers.
 
+The tasks connect the core with its peers and with local programs.
 Every call that judges or writes runs in the worker's thread (`core`). The tasks here send the messages from the outbox
 of the core, pull from peers every few seconds, and call `tick` at the times that the core asks for.
 """

@@ -1,4 +1,4 @@
-"""The part of the store's governance records that this node has verified before.
+"""Speeds up a node's start: marks the stored governance records that need no second verification.
 
 Reading and verifying all governance records again would take most of the time of a start. So the store keeps a mark:
 how many records of the feed were verified, with a digest of their headers and signatures under a secret of the node. A

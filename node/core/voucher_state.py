@@ -1,5 +1,6 @@
-"""Vouchers in the core: the crossings that this node carries, and the vouchers that it offers.
+"""Offers vouchers to peers, remembers why one is missing, and finds owners that no longer agree to a crossing.
 
+It also finds the crossings that this node carries.
 `comity.node.carrying` collects the vouchers. Spec: docs/spec/recognition.md.
 """
 

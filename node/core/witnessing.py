@@ -1,4 +1,6 @@
-"""The task that signs a node's checkpoints, and has its witnesses cosign them. No decision waits for it.
+"""Schedules a node's checkpoints, chooses its witnesses, and asks them to cosign, with timeouts and retries.
+
+No decision waits for this task.
 
 Spec: docs/spec/logs.md section 3.
 """

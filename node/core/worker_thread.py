@@ -1,4 +1,4 @@
-"""One thread that runs a node's machines and its store.
+"""Queues the calls of coalitions and local programs, and runs them by turns in the node's one worker thread.
 
 The machines are not thread-safe, policy needs a deep stack, and neither may block the connections. So every call that
 judges or writes runs in this thread, one after the other, and the event loop awaits the result.

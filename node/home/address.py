@@ -1,4 +1,7 @@
-"""Addresses as people write them, `host:port`, and as the network names them, `/ip4/192.0.2.7/tcp/4001`."""
+"""Checks the addresses and URLs of settings and options (peers, page, webhook), and whether a port is free.
+
+People write an address as `host:port`. The network names it as `/ip4/192.0.2.7/tcp/4001`.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The node's settings: `node.toml`. The node reads and checks the whole file before anything starts.
+"""Defines, reads, checks and writes the settings of `node.toml`, with their defaults and limits.
 
+The node reads and checks the whole file before anything starts.
 An unknown key is an error, because it was meant to do something. Every error names the file, the line, the key, and the
 allowed values. To add a setting, add a field to `Config`.
 """

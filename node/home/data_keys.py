@@ -1,4 +1,4 @@
-"""The data secret of a home, from which a key is derived for each use, and the keys that it shares."""
+"""Derives keys for pseudonyms and indexes from a home's data secret, and reads the keys of `comity key share`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files of one node in its home. Only the owner may look into it.
+"""Finds the node directory (`--home`, `COMITY_HOME`), names its files, creates it, and checks that it is private.
 
 `comity.node.fates` says what backups, restores, prunings, new keys and withdrawals do to each of them.
 """

@@ -1,4 +1,4 @@
-"""Private keys in files, and the authors who sign with them.
+"""Creates and loads private key files with their passphrases, reads public key files, and makes signing authors.
 
 A file holds one Ed25519 key as PKCS#8 in PEM (RFC 5958, RFC 8410): encrypted under a passphrase, or in plain
 text for the owner alone. Beside it lies a public companion in JSON with suite, public key and key id, which

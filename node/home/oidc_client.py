@@ -1,5 +1,6 @@
-"""The organization's OpenID Connect provider, as the page and the doctor ask it. `joserfc` checks its ID tokens.
+"""Calls the OpenID Connect provider of `[login]`, checks ID tokens, and admits people by subject or group.
 
+The page and the doctor use it. `joserfc` checks the ID tokens.
 Every call waits for the network, so a running node makes it in a thread. No message quotes a token or a secret.
 """
 

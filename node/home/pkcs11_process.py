@@ -1,5 +1,6 @@
-"""One request to a PKCS#11 token, as a process of its own: a call of a vendor's library may hang or crash.
+"""Finds a key in a PKCS#11 token, logs in with the PIN and signs, in a process of its own for each request.
 
+A call of a vendor's library may hang or crash.
 `signing_devices` runs this file. The request is JSON on the standard input. The answer is the last line of the output:
 a public key, a signature, `needs_pin`, or a sentence under `wrong` or `gone`.
 """

@@ -1,4 +1,4 @@
-"""Small files of the owner. Reading is bounded, and a file is written whole or not at all."""
+"""Reads small files with a size limit and a check of their permissions, and writes files atomically."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The addresses of the organization's keys that a node directory remembers, and the secret for their salts.
+"""Keeps the addresses of organization keys for `comity key show --remember`, and asks the user to confirm them.
 
+It also keeps the secret for the salts of these keys.
 An address names code that runs as the operator, and a node can write its own directory. So an address counts only if
 the user has confirmed it, which a file outside the node directory notes. Backups hold no address.
 """

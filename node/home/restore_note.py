@@ -1,4 +1,7 @@
-"""The note in a home that it was restored, and whether the operator has confirmed its lists and credentials."""
+"""Keeps `restored.json`: a home's restores and their confirmation. Words the changes that a restore has undone.
+
+The operator confirms the lists and credentials.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Keys that are in no file: in a PKCS#11 token (RFC 7512), or behind a command that signs its standard input.
+"""Parses the key addresses `pkcs11:` and `command:`, gets the PIN, and signs with such a key under a timeout.
 
+These keys are in no file: in a PKCS#11 token (RFC 7512), or behind a command that signs its standard input.
 Each signature is made by another process, under a time limit, and is verified before it is used. Messages never repeat
 an address in full, because somebody may have written a secret into it.
 """

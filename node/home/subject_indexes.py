@@ -1,4 +1,4 @@
-"""The indexes of subjects in a home.
+"""Stores uploaded indexes of subjects in a home, searches them for a person, and reads them as lists for filters.
 
 A file is named by its digest, and never changes. `comity.node.subjects.subject_index` has the format.
 """

@@ -1,4 +1,4 @@
-"""The tokens of the local API, one for each role, and the secret for the webhook. Only the owner can read their files.
+"""Makes and reads the token files of the local API, one for each role. Only the owner can read them.
 
 A token authorises a call, never a statement.
 """

@@ -1,4 +1,4 @@
-"""The certificates of the port for workers.
+"""Makes, renews and loads the TLS certificates of the port for workers, and gives the value of `COMITY_CA`.
 
 The node makes its own certificate authority, which lasts for years, and a server certificate, which it renews by
 itself. Workers trust the authority, and nothing else does. An organization can give a certificate of its own instead.

@@ -1,5 +1,6 @@
-"""The tokens of workers: programs on other hosts, or of other users, that reach the node over TLS.
+"""Issues, revokes, lists and checks the tokens of `comity worker`.
 
+Workers are programs on other hosts, or of other users, that reach the node over TLS.
 The home has a file for each token, with its digest and its bounds. Commands write these files, and the node reads one
 at each call. So a new token holds at once, and so does a revocation.
 """

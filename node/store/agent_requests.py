@@ -1,4 +1,4 @@
-"""The requests of this organization's agents, with what became of each. They stay in one file of the home.
+"""Keeps, counts and expires the requests of this organization's agents and their outcomes, in `agents.sqlite3`.
 
 The file is for all coalitions, because the limits of a delegation count across them. It is made by the first request.
 Each write is synced, so that a call still counts after the machine has died.

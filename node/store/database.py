@@ -1,5 +1,6 @@
-"""The SQLite file of a store, in WAL mode: opening, closing and transactions. `queries` has what is read and written.
+"""Opens and closes a store's SQLite file (WAL), runs and syncs transactions, and notices that it is a copy.
 
+`queries` has what is read and written.
 *Durability.* The writing connection uses `synchronous=NORMAL`. A commit then writes to the WAL, which survives the end
 of the process. A durable transaction uses `synchronous=FULL`. SQLite then syncs the WAL before the commit returns,
 including all earlier commits. The level cannot change inside a transaction, so it is set before the transaction begins.

@@ -1,5 +1,6 @@
-"""Read many records of a store from outside of its node, whether that runs or not.
+"""Reads a store's records by period, kind or subject for audit reports, whether its node runs or not.
 
+It works from outside of the node.
 Each record was verified when it was stored, so no signature is checked again. A row whose header or body was changed
 since counts as missing. No read stays open, so the node's writes and its housekeeping do not wait.
 """

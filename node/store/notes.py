@@ -1,5 +1,6 @@
-"""Small facts that a node keeps for itself, and that no record has. Each kind has a table of its own.
+"""The row classes of a node's small tables: checkpoints, cosignatures, the OpenLineage outbox, lists of files.
 
+They hold facts that a node keeps for itself, and that no record has. Each kind has a table of its own.
 A new kind needs a class here, and a table with the same columns in a new schema (`tables`). `Store.save`, `Store.find`
 and `Store.forget` serve all kinds.
 """

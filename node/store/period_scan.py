@@ -1,4 +1,4 @@
-"""A scan for a short report: it reads the records of a period and those of control, and roots for all other leaves."""
+"""Scans a store for a short audit report: the records of a period and of control, and roots for all other leaves."""
 
 from __future__ import annotations
 

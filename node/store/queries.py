@@ -1,4 +1,4 @@
-"""The store: every question that a node asks of its data, and every change that it makes.
+"""`Store`: a node's methods to read and write records, heads, intents, runs, withheld values and observations.
 
 Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
 the cost of an fsync, so such a call belongs into a worker thread.

@@ -1,5 +1,6 @@
-"""Remove old records from the store of a stopped node. While the node runs, they can be counted.
+"""Deletes old records and compacts a stopped node's store, for `comity node prune`.
 
+While the node runs, the records can be counted.
 The callers decide which records go. Every transaction leaves a whole store behind. So the work may be interrupted at
 any time, and the next run removes the rest.
 """

@@ -1,5 +1,6 @@
-"""Compare the tables of a store with its signed headers, from outside of its node, and read its logs.
+"""Scans a whole store for `comity audit`: finds rows that differ from their signed headers, and reads the logs.
 
+It works from outside of the node.
 Anybody with the file can edit it, so no column is believed. The work is kept in temporary tables, and not in memory.
 """
 

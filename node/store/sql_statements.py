@@ -1,4 +1,4 @@
-"""Every statement that a store runs on its `tables`.
+"""The SQL text of every statement that `Store` runs on its `tables`, with their filters and order.
 
 A parameter has the name of its column. `{}` is the place of optional conditions, which `narrowed` fills in.
 """
