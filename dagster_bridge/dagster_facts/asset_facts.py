@@ -1,4 +1,4 @@
-"""Facts about outputs and inputs from Dagster's asset graph, for a running step and for a launch.
+"""Reads outputs, inputs and partitions from Dagster's asset graph, and parses metadata such as `comity/subject`.
 
 A step and the launcher that asks for it beforehand have to state exactly the same facts. Then the step finds the intent
 that was filed for it.

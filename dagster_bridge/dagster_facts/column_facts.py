@@ -1,4 +1,4 @@
-"""The classes and sources of an asset's columns, as its definition in Dagster or its dbt project states them."""
+"""Reads columns' classes and sources from an asset's column schema and lineage in Dagster, or its dbt project."""
 
 from __future__ import annotations
 

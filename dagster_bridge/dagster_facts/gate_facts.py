@@ -1,4 +1,4 @@
-"""Facts that a governed code location publishes about its gate, so that the launcher can ask as the gate will.
+"""Passes `govern`'s options to the launcher in a code location's metadata, so that it asks as the gate will.
 
 `govern` puts these facts into the metadata of the definitions. Other processes read the metadata; the user interface
 does not show it. The process of the code server measures its own code and environment. Each step measures its own

@@ -1,4 +1,6 @@
-"""Everything of Dagster's instance, launchers and queue that the bridge uses and Dagster does not promise to keep.
+"""Lists, creates, holds, requeues and fails runs in Dagster's instance, and turns their retries off and on.
+
+Everything of Dagster's instance, launchers and queue that the bridge uses and Dagster does not promise to keep.
 
 `internals` does the same for code locations, and `version_check` checks both. The functions here are the few actions on
 runs that the launcher and the coordinator need.

@@ -1,4 +1,6 @@
-"""The gates in Dagster's own functions, and everything of steps and definitions that has no public name.
+"""Finds all ops of the definitions, and patches them and Dagster's loading, storing and dbt calls to call the gate.
+
+The gates in Dagster's own functions, and everything of steps and definitions that has no public name.
 
 No public hook of Dagster runs before every step, so the function of each op is replaced in place. `version_check`
 checks that Dagster has the names. Tests fail if a new Dagster uses them differently

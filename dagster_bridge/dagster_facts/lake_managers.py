@@ -1,4 +1,4 @@
-"""The tables and the modes of the IO managers of dagster-deltalake, dagster-iceberg and dagster-polars."""
+"""Reads the table and write mode from the IO managers of dagster-deltalake, dagster-iceberg and dagster-polars."""
 
 # ruff: noqa: SLF001  # Dagster has no public way to look at what an IO manager keeps
 

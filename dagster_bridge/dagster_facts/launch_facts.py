@@ -1,4 +1,4 @@
-"""Facts about a run before it is launched, read from Dagster. The intents of the run's steps are made of them.
+"""Reads a run's planned steps, their order and their partitions from Dagster, for their intents before the launch.
 
 The facts are read from the run's plan and from the graph of its code location. Each step states the same facts when it
 begins (`step_facts`), so it finds the intent that was filed for it.

@@ -1,4 +1,6 @@
-"""The ops of pooled assets. They ask by themselves, because their inputs exist only after the question.
+"""Recognizes the ops of `pooled_asset`, for which the gate does not ask.
+
+The ops of pooled assets. They ask by themselves, because their inputs exist only after the question.
 
 An op is known by the identity of Comity's own function. No tag, metadata or wrapper exempts other code from the gate.
 """

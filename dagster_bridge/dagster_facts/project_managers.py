@@ -1,4 +1,4 @@
-"""Read what any IO manager of a project keeps, and where: the bytes of its files, or the values that it loads.
+"""Finds the files, values and table columns of a project's IO managers, and puts database writes in a transaction.
 
 Dagster gives an IO manager one context for all partitions. Each partition has a record of its own, so the contexts here
 are for one partition.

@@ -1,4 +1,4 @@
-"""The purposes that a project names for its assets and runs. A step and the launcher of its run state the same purpose.
+"""Reads `comity/purpose` from assets and ops, and picks a step's purpose. The step and its launcher pick the same.
 
 The nearest purpose counts: that of the asset, then that of the run, then that of `govern`, then the node's.
 """

@@ -1,4 +1,4 @@
-"""The resources of a project, also for a step that does not ask for them, and outside of any run."""
+"""Opens the Dagster resource that a `comity.Table` names as its connection, in any step or outside of a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The type of value that a function gives to an output, as far as its annotation and its source say before it runs.
+"""Predicts from annotation and source whether an asset's function returns a table, a query or nothing.
 
 This only makes a refusal earlier. Each value is looked at again when the function has given it.
 """

@@ -1,4 +1,7 @@
-"""The source of each asset of a code location (docs/spec/evidence.md, "The source of an asset")."""
+"""Lists the source files of each Dagster asset and dbt model, for code reviews.
+
+Spec: docs/spec/evidence.md, "The source of an asset".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Facts about a step, read from Dagster. The step's intent is made of them.
+"""Reads a running step's intent from Dagster: its assets, the run's configuration, and the runs that it re-executes.
 
 A graph-backed asset is one unit of work, however many ops it has. All of its ops state the same facts under the name of
 the outermost graph node, so Comity's node sees one intent.

@@ -1,4 +1,4 @@
-"""The names that the bridge uses and Dagster does not promise to keep, and the checks that they exist.
+"""Checks that the installed Dagster is a supported version, and has the internal names that the bridge uses.
 
 Only modules of this package use them. A name that a module imports is checked by `importing`, and any other name by
 `check_dagster`. Neither imports a module that the bridge does not use anyway.

@@ -1,4 +1,4 @@
-"""Reports the results of asset checks to the node, each for the version that was checked."""
+"""Reports asset checks to the node for the checked version, and stops a new version whose blocking check failed."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ class CheckReports:
         """Take the check results from a result of the step's function.
 
         Results for a version that exists are reported at once. Others are reported when the step has made the version.
+        If a waiting check blocks and has failed with severity `ERROR`, `require_none_bars` raises for its asset.
 
         Raises:
             NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.

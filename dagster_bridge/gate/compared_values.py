@@ -1,4 +1,4 @@
-"""Gives the course the values of a step's inputs and outputs, so that it finds copies of classed columns."""
+"""Has a Dagster step's outputs searched for copies of classed columns, and reloads a graph's inputs for that."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from comity.steps.tables.formats import is_table
 
 
 def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> None:
-    """Load the inputs of a graph again in an op that makes its outputs. The other ops may run in other processes."""
+    """Load the inputs of a graph again in an op that makes its outputs. The other ops may run in other processes.
+
+    Only inputs that other ops load are noted, and only if an input may have a classed column. A failed load warns.
+    """
     if not dict(step.outputs_of(context)):
         return
     for key, load in loaded_by_other_ops(context):
@@ -45,6 +48,8 @@ def compared(
 
     A new copy of a column with a data class leads to a second decision, which may narrow the permit or raise
     `StepError`. Call this before Dagster logs the output's metadata, which the narrower permit may withhold.
+    Nothing is compared unless a loaded input has a classed column. Classed values in an unnamed index or a column's
+    name, or withheld values mixed with others, raise `WriteRefused`.
     """
     name, intent_before = "/".join(key.path), step.answer.intent
 

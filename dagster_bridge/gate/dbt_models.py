@@ -1,4 +1,4 @@
-"""The dbt models that a step makes: which of them dbt may build, and what it built.
+"""Gives a `dagster-dbt` step its plan of permitted models, reads what dbt built, and logs the models left out.
 
 A step of `dagster-dbt` makes many models with one command. dbt runs them in an order of its own, so the process of dbt
 holds each model to its permit (`comity.steps.dbt`).

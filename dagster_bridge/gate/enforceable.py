@@ -1,4 +1,7 @@
-"""Refuses a step with an output that Comity could not hold to its permit (`steps/project_stores/enforceable.py`)."""
+"""Refuses a Dagster step whose return value Comity could not restrict or check, such as None or a path.
+
+`steps/project_stores/enforceable.py` has the rule.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An input that is a table in an engine. It is verified there, through its declared table or its IO manager."""
+"""Verifies a Dagster input in its database or in Spark, through its `comity.Table` or its IO manager."""
 
 from __future__ import annotations
 

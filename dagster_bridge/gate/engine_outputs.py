@@ -1,4 +1,4 @@
-"""An output that stays in an engine, when its function has returned: Comity writes its table, or looks at it."""
+"""Tells whether a Dagster asset returned a `comity.Query` or wrote its own table, and has that table recorded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The assets of a step that are tables in an engine: their connections, and what happens before and after the work."""
+"""Opens a Dagster asset's `comity.Table`, checks it before and after the work, and checks and runs its query."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The failures by which Dagster shows that Comity has stopped a step, with structured metadata.
+"""Turns Comity's errors into Dagster failures: their metadata, their stack trace, and whether they may be retried.
 
 The bridge raises the errors of `steps.course.errors`, like every other caller of the course. Each function that Dagster
 calls turns them into the failure of the same name (`as_failures`).

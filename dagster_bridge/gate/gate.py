@@ -1,4 +1,4 @@
-"""The gate of a code location: it obtains the permit of each step, once per step.
+"""Asks the node once for each Dagster step's permit, decides what may run without one, and reports failed steps.
 
 Dagster loads a step's inputs before it calls the step's function. So the IO manager of an input or the function may be
 the first to ask. Both ask the same gate, and the node sees one intent per run and unit of work.
@@ -361,6 +361,9 @@ class Gate:
 
         A step runs without a decision in two cases. The node is unreachable or a setting is wrong, and no policy can
         cover the step. Or the node has a fault, and all outputs are in audit mode.
+        "No policy can cover" needs the node's readable list, without any enforced output or ancestor, or with all
+        outputs in audit mode. A worker that cannot reach its node always fails. A request that the node denies is not a
+        fault.
 
         Raises:
             StepError: the step is refused or still deferred, or it needs a decision and gets none.

@@ -1,4 +1,4 @@
-"""`govern(defs)`: the one line that puts a gate before every step of a code location."""
+"""`govern(defs)`: checks its options, measures the code, and puts a gate before every step of a code location."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The course of a step of Dagster: its outputs by their stores, its checks, and the metadata of what it makes."""
+"""Checks and starts a Dagster step under its permit: `unbound_reads`, `unbound_writes`, previews, type checks.
+
+It prepares each output for its store, and builds the metadata that describe the decision.
+"""
 
 from __future__ import annotations
 
@@ -325,7 +328,10 @@ class GovernedStep(Course):
         return not declared.issuperset(columns_in(value) or ())
 
     def _require_no_reporting_types(self, context: StepExecutionContext) -> None:
-        """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed."""
+        """Refuse outputs whose type's check would tell Dagster of values that are withheld or sealed.
+
+        Any custom type check counts, also that of an inner type, whatever it reports.
+        """
         why = "may be written only in part" if self.withholds else "is sealed"
         for output in context.op_def.output_defs:
             if reports_values(output.dagster_type):
@@ -388,6 +394,7 @@ class GovernedStep(Course):
 
         Only Comity's IO managers can leave out unpermitted partitions, or keep a result apart from production's. In a
         preview, other stores need `preview_writes="allow"`, and must not have production's known location.
+        An output with neither a value nor a declared place gets no digest, so it may be refused under `unbound_writes`.
         """
         if self.answer.apart and self.unbound.previews == "refuse":
             for name, writer in written_in_place(context):
@@ -496,6 +503,9 @@ class GovernedStep(Course):
 
     def _verify_unloaded_inputs(self, context: StepExecutionContext) -> None:
         """Verify the governed inputs that are still unread, in their declared places, unless `unbound_reads="allow"`.
+
+        An input stays unverified if it declares no place, or if its place is a table and its record is about another
+        value.
 
         Raises:
             ReadRefused: no record vouches for the data, or an input stays unverified under `unbound_reads="refuse"`.

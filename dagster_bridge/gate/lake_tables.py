@@ -1,4 +1,4 @@
-"""The outputs and inputs of a step that IO managers keep in Delta or Iceberg (`steps/lakes`)."""
+"""Verifies inputs, prepares outputs and adopts tables that IO managers keep in Delta or Iceberg (`steps/lakes`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outputs that an IO manager of the project, dbt or the function itself stores."""
+"""Gets the content hash of an output that a project's IO manager, dbt or the function stores, or warns without one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The metadata of a governed output in Dagster: its record, the parts that were withheld, and its copies."""
+"""Builds a materialization's metadata and log lines: its record, withheld columns and rows, and partners' copies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The stores that keep the outputs of governed steps: their content, and what definitions allow if none is bound."""
+"""Finds an asset's IO manager or `comity/data`, validates `unbound_*`, and refuses sealed data in clear between ops.
+
+It also hashes the content that an IO manager keeps.
+"""
 
 from __future__ import annotations
 

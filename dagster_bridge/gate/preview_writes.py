@@ -1,4 +1,4 @@
-"""Which results of a step would lie where production's lie, in a preview or under the local node of a developer.
+"""Finds the results that would overwrite production's data in a preview or on a local node (`preview_writes`).
 
 It is known before the work. Comity's IO managers keep the tables of previews apart. Values between ops that are stored
 by run are apart as well.
@@ -29,7 +29,11 @@ _NO_TABLES: Final = frozenset({bool, bytes, float, int, list, set, str})
 
 
 def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
-    """Yield the results of a step that are not kept apart: the result and its writer, in words."""
+    """Yield the results of a step that are not kept apart: the result and its writer, in words.
+
+    They are: data that a function stores by itself, assets of a project's IO manager, values between ops outside files
+    and memory, and assets of Comity's IO managers that are annotated as a type in `_NO_TABLES`.
+    """
     by_itself = _stores_by_itself(function_of(context.op_def))
     for output in context.step.step_outputs:
         if output.properties.asset_check_key is not None:
@@ -112,7 +116,11 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
 
 
 def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
-    """The part of a step that may write where production does, in words; empty if there is none."""
+    """The part of a step that may write where production does, in words; empty if there is none.
+
+    Only IO managers for files or memory are safe, and an asset's files only in the node's or the instance's folder. A
+    function that returns no value is never safe, unless it only checks or observes.
+    """
     outputs = [output for output in context.step.step_outputs if output.properties.asset_check_key is None]
     only_checks = bool(context.step.step_outputs) and not outputs
     only_observes = context.assets_def is not None and not context.assets_def.is_materializable

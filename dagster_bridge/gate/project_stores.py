@@ -1,4 +1,4 @@
-"""Outputs and inputs in the project's own stores: any IO manager, and whatever functions write by themselves.
+"""Verifies, restricts and records what Dagster steps load and store with their own IO managers, or write themselves.
 
 Comity's IO managers stage a new version, and replace the old one only after the node has recorded it. Other stores
 cannot do that. So a value is held to its permit before its IO manager gets it, and its content is recorded afterwards.

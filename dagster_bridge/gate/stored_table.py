@@ -1,4 +1,4 @@
-"""The value that an IO manager of the project gets, and the table that it has stored afterwards.
+"""Restricts the value for a project's IO manager, then reads the stored table back through it to check older rows.
 
 A value of Python's own types, under a permit without limits, needs neither pandas nor pyarrow.
 """

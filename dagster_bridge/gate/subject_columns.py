@@ -1,4 +1,4 @@
-"""Assets with decisions about single people: which can be indexed, and their subjects in a project's store.
+"""`comity/subject`: collects the data subjects of a value for a project's store, or refuses an unindexable asset.
 
 Comity's own stores find the subjects when they read a staged version back (`steps/storage/declared_columns.py`).
 """

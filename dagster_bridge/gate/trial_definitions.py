@@ -1,4 +1,4 @@
-"""The definitions of a project for a trial: its results are kept in another place, and it reads data as before.
+"""Rewrites definitions for `comity dev` and a local node: stores results apart, and reads samples of partners' assets.
 
 The nodes of `comity dev` and the local node of a developer have no lineage of the data that a project only reads. So
 these assets get names that no policy covers. Steps read made-up samples in the place of partners' assets. A partner's

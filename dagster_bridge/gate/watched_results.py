@@ -1,4 +1,4 @@
-"""The results of a step's function, before Dagster sees them."""
+"""Inspects a function's results before Dagster does: refuses `comity/` metadata and self-reported materializations."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ class WatchedResults:
             raise self._refusal(text, TermForm("metadata_reserved", {"key": claimed[0]}))
 
     def _require_ungoverned(self, key: dg.AssetKey) -> None:
-        """Refuse a materialization that a function reports by itself under a permit, or of a governed asset."""
+        """Refuse a materialization that a function reports by itself under a permit, or of a governed asset.
+
+        Without a permit, the report passes if the node has no list, or the asset is in audit mode.
+        """
         step, name = self.step, name_in(self.context, key)
         if step is not None and step.has_permit:
             is_output = key in dict(step.outputs_of(self.context)).values()

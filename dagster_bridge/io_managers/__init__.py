@@ -1,4 +1,4 @@
-"""IO managers for `resources=`: they keep tables in files or in DuckDB.
+"""IO managers for `resources=`, which keep tables in files or in DuckDB, and `pooled_asset`.
 
 Begin with `governed_io_manager`.
 """

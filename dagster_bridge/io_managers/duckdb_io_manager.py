@@ -1,4 +1,4 @@
-"""An IO manager for tables in a DuckDB database that keeps to the permit on write and verifies lineage on read."""
+"""`GovernedDuckDBIOManager` and its options. It keeps to the permit on write, and verifies lineage on read."""
 
 from __future__ import annotations
 

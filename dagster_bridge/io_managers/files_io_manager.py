@@ -1,4 +1,4 @@
-"""An IO manager for tables in files that keeps to the permit on write and verifies lineage on read.
+"""`GovernedFilesIOManager` and its options, such as `publish`. It keeps to the permit, and verifies lineage on read.
 
 It puts each file in place atomically, and writes the records that prove the file's lineage next to it.
 """

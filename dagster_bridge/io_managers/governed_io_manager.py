@@ -1,4 +1,4 @@
-"""The base of IO managers over a store of versions: they keep to the permit on write, and verify lineage on read.
+"""Writes and loads for both of Comity's IO managers: several or missing partitions, `columns`, values besides tables.
 
 On write, the IO manager removes what the permit withholds. The store then puts the version in place at once, with the
 records that prove its lineage. On read, the IO manager hashes the content, has the node verify it, and only then parses

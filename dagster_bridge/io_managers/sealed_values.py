@@ -1,4 +1,4 @@
-"""Values that pass between the ops of a graph with sealed data. They are stored sealed, under a key of their step."""
+"""Encrypts and decrypts the values between the ops of a graph with sealed data, under a key of their step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The queue of governed runs. A held run stays in the queue, uses no slot, and is released automatically.
+"""`GovernedRunCoordinator`: releases, cancels and times out held runs, and requeues or fails interrupted launches.
+
+A held run stays in the queue, and uses no slot.
 
 Dagster's daemon reads the queue's configuration in each of its rounds. At that moment, held runs are looked at, and
 runs are found whose launch was interrupted. The process of each run reads the configuration too, but looks at no runs.

@@ -1,4 +1,4 @@
-"""The gate before a run: a launcher that asks the node, and passes permitted runs to the launcher that it wraps.
+"""`GovernedRunLauncher`: asks the node before a run, then holds, narrows or ends it, or calls the inner launcher.
 
 Each step before the call of the inner launcher can be done twice. If a process ends in the middle, the coordinator puts
 the run back into the queue, and the launch begins again (`coordinator`).

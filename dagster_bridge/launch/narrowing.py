@@ -1,4 +1,4 @@
-"""Runs that make the permitted part of another run.
+"""Splits a partly permitted run into new runs, and chooses their assets, partition ranges and tags.
 
 The selection of an existing run cannot be changed. So a run that may be made only in part is ended, and a new run is
 created for each part. The new run names the run that it comes from. Its id follows from the id of the first run. So a

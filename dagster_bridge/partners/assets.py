@@ -1,4 +1,4 @@
-"""Assets that partners publish, as external assets in your own asset graph, with their provenance."""
+"""`partner_assets`: lists what partners publish as external assets with their provenance, and caches the list."""
 
 from __future__ import annotations
 

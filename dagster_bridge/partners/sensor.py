@@ -1,4 +1,4 @@
-"""A sensor for partners' assets: it requests a run for each new version of the assets that it watches."""
+"""`partner_sensor`: requests a run for each new version of the partners' assets that it watches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Read a version through the IO manager of a Dagster project, or from the place that the asset declares."""
+"""Reads a version for an agent's query through a Dagster project's IO manager, or from the asset's declared place."""
 
 from __future__ import annotations
 

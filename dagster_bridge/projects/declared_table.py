@@ -1,4 +1,4 @@
-"""An asset of a project that is a table in an engine, outside of any run: for `comity adopt` and for agents."""
+"""Opens, hashes and checks a Dagster asset's `comity.Table` outside of any run, for `comity adopt` and for agents."""
 
 from __future__ import annotations
 

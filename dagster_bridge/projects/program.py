@@ -1,4 +1,6 @@
-"""The program that loads a Dagster project for `comity init` and `comity dev`, without changing the project's files.
+"""The subprocess of `comity init` and `comity dev` that describes, governs and runs a project, and words its errors.
+
+It changes none of the project's files.
 
     python -m comity.dagster_bridge.projects.program REQUEST
 

@@ -1,4 +1,4 @@
-"""The part of a project that `comity dev --materialize` makes in one run, and what it leaves out."""
+"""Parses asset selections for `comity adopt` and `comity dev --materialize`, and finds what one run must leave out."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Read from the definitions of projects which tables they make, with which columns, and where their data go.
+"""Finds a project's tables, columns and stores in its Dagster definitions, code and dbt models, for `comity init`.
 
 `comity init` proposes rules from the answer. Nothing is run, and no rows are read.
 """

@@ -1,4 +1,4 @@
-"""Asks the node for the decision on a step, waits for it, and tells the node of a step that has failed."""
+"""Asks the node for a step's decision, waits up to `wait_max_s`, and words and reports a refusal or a deferral."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Compares the outputs of a step with the inputs that Comity has loaded for it, and says which copies need a decision.
+"""Decides which copied columns of an output need a second decision, warns of copies, and refuses mixed columns.
+
+It compares a step's outputs with the inputs that Comity has loaded for it.
 
 No table library is imported unless an input has a classed column. The node gets names, and never a value or a hash.
 """

@@ -1,4 +1,4 @@
-"""A step under its decision: it verifies inputs, starts outputs, and makes versions."""
+"""Takes any step from its decision to its records: verifies inputs, starts outputs, rechecks code, reports failures."""
 
 from __future__ import annotations
 
@@ -165,7 +165,11 @@ class Course:
         return any(name.partition("/")[2] == asset for name in governed if name not in stated)
 
     def read(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
-        """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`."""
+        """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
+
+        The node must admit its digest. A sealed version is decrypted only under a permit, or in a step that only runs
+        checks. Otherwise `ReadRefused` is raised.
+        """
         version = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
         if version.sealed is not None and self._only_checks:
             heading, _ = version.sealed
@@ -347,7 +351,11 @@ class Course:
         return value
 
     def _decide_again(self, copies: list[ColumnCopy]) -> None:
-        """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit."""
+        """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit.
+
+        Raises `StepError` unless that permit has the same outputs, folder and execution mode, allows no further column,
+        and keeps every obligation.
+        """
         unrecorded = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
         form = second_form(self.form, self.answer, unrecorded, self.done, copies)
         self.say_failed([SUPERSEDED])
@@ -392,6 +400,8 @@ class Course:
 
     def record_in_place(self, new: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
         """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
+
+        Source files count only if the permit relies on their authors or reviews (`holds_sources`).
 
         Raises:
             StepError: a source file changed during the work, so nothing is recorded. Or the node does not record a

@@ -1,4 +1,4 @@
-"""An output that stays in an engine: Comity writes the rows of its query, or looks at the table that a step wrote."""
+"""The base class of outputs in an engine: Comity writes the rows of a query, or checks the table that a step wrote."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The errors that end a governed step. Each has stable codes for programs, and a sentence for people."""
+"""The errors that end a step, such as `StepRefused`: their stable codes, their sentences, and which are retryable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The keys that a step gets for its sealed inputs and outputs. They stay in the memory of its process."""
+"""Fetches and unwraps a step's keys for sealed assets, and waits for offline writers. The keys stay in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The one port for outputs. Each kind of store implements it, and each kind of step only calls it."""
+"""The base class of all outputs: hand over, check, record. Each kind of store implements it, and steps only call it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads a version of an asset: finds it, reads it once, and has the node verify it. Only then may it be parsed."""
+"""Reads an input's version once, has the node verify it, and decrypts it if it is sealed. Only then is it parsed."""
 
 from __future__ import annotations
 

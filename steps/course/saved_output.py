@@ -1,4 +1,4 @@
-"""An output that the project's own code saves: an IO manager of Dagster, or `save` of `comity.Asset`."""
+"""Notes whether a store kept older rows, for outputs that a Dagster IO manager or `save` of `comity.Asset` stores."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ class SavedOutput(KeptOutput):
         """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
 
         `rows` is the number of stored rows in all partitions of this output.
+        A single counted partition has older rows if the store has more rows than it got. Otherwise `may_add` decides.
         """
         saved_table = self.given
         if content.media_type.startswith(LAKE_TABLE):

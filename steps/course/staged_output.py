@@ -1,4 +1,7 @@
-"""An output in a store of Comity. It is staged where no reader looks, read back, recorded, and then put in place."""
+"""Writes an output to one of Comity's stores: restricts or samples it, stages it in portions, copies it to partners.
+
+An output in a store of Comity. It is staged where no reader looks, read back, recorded, and then put in place.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +101,11 @@ class StagedOutput(Output):
         return bool(self._staged)
 
     def check(self) -> None:
-        """Note the problem of each version that must not be promoted. `record` discards it, and raises the error."""
+        """Note the problem of each version that must not be promoted. `record` discards it, and raises the error.
+
+        A version fails if its data break the permit or its declared columns. A failed blocking check or changed code
+        fails all versions of the portion.
+        """
         versions.read_back(self._storage, self._staged)
         try:
             for version in self._staged:

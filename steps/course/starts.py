@@ -1,4 +1,7 @@
-"""Records the start of outputs, and renews a permit that has lapsed before. `BegunOutput` is an output under way."""
+"""Records the start of outputs, fetches pseudonym keys and lists, renews lapsed permits, and fills versions' records.
+
+`BegunOutput` is an output under way.
+"""
 
 from __future__ import annotations
 

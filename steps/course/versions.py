@@ -1,4 +1,4 @@
-"""New versions of assets: staged, read back, recorded and promoted; or discarded, and a record says why."""
+"""Stages, reads back, records in batches and promotes new versions; or discards them, and a record says why."""
 
 from __future__ import annotations
 

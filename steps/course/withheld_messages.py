@@ -1,4 +1,4 @@
-"""Says in sentences what Comity has taken out of new versions, so that nobody has to find out by what is missing."""
+"""Words the log lines about the columns, rows and values that Comity has withheld or masked in a new version."""
 
 from __future__ import annotations
 

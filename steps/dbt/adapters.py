@@ -1,4 +1,4 @@
-"""The engine behind an adapter of dbt, on the connection of the calling thread.
+"""Runs Comity's SQL through dbt's adapter for DuckDB, PostgreSQL, Spark or others, on the calling thread's connection.
 
 In DuckDB and PostgreSQL, statements go past dbt's log, into dbt's transaction. Other adapters have many ways to
 connect, so dbt runs their statements. These engines only read.

@@ -1,4 +1,4 @@
-"""Hold the models of one run of dbt to their permits, and write down what was built."""
+"""Checks each dbt model against its permit before and after its build, notices changed files, and writes results."""
 
 from __future__ import annotations
 

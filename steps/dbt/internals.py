@@ -1,4 +1,6 @@
-"""Everything of dbt that a governed run uses and dbt does not promise to keep, in one place.
+"""Checks dbt's version, patches its selection, builds and tests, reads models' settings, and sets tables aside.
+
+Everything of dbt that a governed run uses and dbt does not promise to keep, in one place.
 
 dbt has no public hook around the build of a model, so some of its methods are replaced. Before dbt starts, the names
 that this module uses and their parameters are looked up in the installed dbt. Importing this module imports no dbt.

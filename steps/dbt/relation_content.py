@@ -1,4 +1,4 @@
-"""The content of a table or view that dbt built: as a Python asset would load it, or else as its engine hashes it."""
+"""Hashes a table or view that dbt built: as a Python asset would load it if it is small, or else in its engine."""
 
 from __future__ import annotations
 

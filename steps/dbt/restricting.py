@@ -1,4 +1,4 @@
-"""The query of a model, narrowed to what its permit allows. Nothing that is withheld is ever built.
+"""Narrows a dbt model's query to its permit, or refuses the model, seed or adapter. Nothing withheld is ever built.
 
 `engines/restricting.py` writes the SQL. This module knows which models dbt can build from it.
 """

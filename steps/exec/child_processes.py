@@ -1,4 +1,4 @@
-"""Runs the command of a governed process, passes signals on to it, and waits for the processes that it leaves running.
+"""Runs the command of `comity exec`, passes signals on to it, and waits for the processes that it leaves running.
 
 A shell waits neither for `make &` nor for the `tee` of `make > >(tee FILE)`. If such a process still writes, an output
 that is read now is incomplete. On Linux, processes whose parent has ended become children of this process. They count

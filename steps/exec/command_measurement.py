@@ -1,4 +1,4 @@
-"""Measures a process before its intent is submitted: its command, and the files that are named as its code.
+"""Hashes the command and the `code` files of `comity exec`, for its intent and for code reviews.
 
 If the command is the Python of this environment, the distributions that it can import are measured, too.
 docs/spec/evidence.md specifies the encoding.

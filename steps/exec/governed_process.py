@@ -1,4 +1,4 @@
-"""Runs a command without an orchestrator under a permit, and promotes or discards its outputs.
+"""`comity exec`: asks for a permit, gives the command its inputs and variables, and promotes or discards its outputs.
 
 The intent, starts, reads and actuations are the same as those of a step of Dagster. The command can be a program in any
 language. Environment variables tell it where its inputs are, and where to write its outputs.

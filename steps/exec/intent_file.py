@@ -1,4 +1,4 @@
-"""The intent file of a process without an orchestrator: its command, inputs and outputs."""
+"""Parses and validates the intent file of `comity exec`: its command, inputs and outputs."""
 
 from __future__ import annotations
 

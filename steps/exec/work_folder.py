@@ -1,4 +1,4 @@
-"""The work folder of a governed process: copies of its verified inputs, and the outputs that it writes.
+"""Creates and cleans up the work folder of `comity exec`, with copies of the verified inputs, and the outputs.
 
     <folder of the first output>/.next/work-<random>/inputs/<name>/<file>      the verified bytes of an input
     <folder of the first output>/.next/work-<random>/outputs/<name>/<file>     an output of the process

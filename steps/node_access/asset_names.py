@@ -1,4 +1,4 @@
-"""Checks the names that people give to the assets of a step, before its intent is submitted.
+"""Refuses wrong asset names, other assets' files and partners' outputs, before `comity.step` or `comity exec` asks.
 
 An asset that no policy covers is made without a record. So misspelled names, and assets of other organizations, must
 not pass as ungoverned.

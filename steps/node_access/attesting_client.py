@@ -1,4 +1,4 @@
-"""A client that gives the evidence of its process for one step, and signs the outputs of that step.
+"""Sends a step's evidence from the device in `COMITY_ATTESTER` to the node, and signs the outputs of that step.
 
 The context computes the binding itself, and its key never leaves the process. So a node cannot have the device vouch
 for another key. Spec: docs/spec/evidence.md.

@@ -1,4 +1,4 @@
-"""The node's list of the assets that signed policy covers.
+"""Reads `governed.json`, the node's list of assets under signed policy, to tell what may run while the node is down.
 
 The gate asks a running node about every step. If no node answers, this list decides: a step runs as before if the list
 names neither its assets nor any asset that they come from. Every other step waits for the node, and so does every step

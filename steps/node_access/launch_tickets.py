@@ -1,4 +1,4 @@
-"""The person or agent that asks: the credential that a run acts under, and the launch ticket that proves it.
+"""Chooses the credential that a run acts under, and reads a person's or an agent's launch ticket (`COMITY_TICKET`).
 
 Without a ticket the node acts under its `automation` credential. A person or an agent signs a launch ticket with an own
 key, and the bridge only passes it on. Run tags and user names are never evidence. A signed ticket is, wherever it is

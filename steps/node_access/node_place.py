@@ -1,4 +1,4 @@
-"""The node that the bridge asks: by its home on this machine, or over TLS with a worker's token.
+"""Finds a step's node (`COMITY_HOME`, a worker's over TLS, or a local one), and reads the project's policy files.
 
 An option names a home. Otherwise the environment names the node: `COMITY_HOME`, or for a worker `COMITY_NODE`,
 `COMITY_TOKEN` and `COMITY_CA`. If neither does, somebody who develops the project gets a local node.

@@ -1,4 +1,4 @@
-"""The client of one piece of work. It waits for a node that is not running, so that a restart costs no finished work.
+"""Retries a step's requests while the node is down or unreachable, so that a restart costs no finished work.
 
 On the node's machine it waits once the work has begun. A worker on another host has a network in between, and waits
 from the beginning. While it waits, the client also repeats a request whose answer was lost, as when the node ends

@@ -1,4 +1,4 @@
-"""The preview that a run works in, as the environment of its process says.
+"""Names the preview that a run works in, from `COMITY_PREVIEW` or a branch deployment of Dagster+.
 
 The caller controls the environment, so a variable can only take rights away: a run in a preview has the credential of
 that preview, whatever else the definitions, a ticket or the node would give it.

@@ -71,6 +71,8 @@ def _is_word(value: str) -> bool:
 def are_telling_texts(shared: Mapping[str, bool]) -> bool:
     """Whether shared texts are evidence of a copy: an identifier, enough characters of words, or many short codes.
 
+    Numbers, dates, texts of up to three characters and common words such as "unknown" do not count as words.
+
     Args:
         shared: each value, with whether it is rare in the input. Rare words need fewer characters.
     """

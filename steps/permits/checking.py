@@ -1,4 +1,7 @@
-"""Check a result against its permit, whoever has written it. Only a look at rows imports pandas and pyarrow."""
+"""Checks a written table against its permit: columns, masked values, row filters and group sizes.
+
+Anybody may have written the table. Only a look at rows imports pandas and pyarrow.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Which columns of a table a permit means. Every engine and every check asks here.
+"""Matches a permit's column names to a table's, by letter case and join endings, and refuses a missing column.
+
+Every engine and every check asks here.
 
 A name that lets data through means one column: the column that has exactly this name. A database may give a name
 back in other letter case. Its column counts only if there is no doubt.

@@ -302,6 +302,8 @@ class OutputColumn:
 
         The evidence is the values themselves, or else their order or frequency. It does not count if `others` explain
         it as well. Many unexplained values without such evidence are `doubtful`. `mask` marks the shared values.
+        Values are evidence if they are distinctive texts, or many sparse numbers or dates. They are only `doubtful` if
+        they may be the code's own labels, or if they are contact data that `others` also have.
         """
         sample = self._sample(source, mask)
         if self._is_telling(source, sample):

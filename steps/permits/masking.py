@@ -1,4 +1,4 @@
-"""Replace values of a table, and leave out rows by a list or a flag, as its permit asks. No error shows a value.
+"""Pseudonymizes, masks and coarsens values, and filters rows by a list or a flag. No error shows a value.
 
 Each function works on the distinct values of a column, so a database can do the same by a join. Importing this module
 imports pandas and pyarrow.
@@ -197,7 +197,10 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
 
 
 def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
-    """The pseudonym of each text. Those of the same key stay. New ones need the key, and texts that no agent chose."""
+    """The pseudonym of each text. Those of the same key stay. New ones need the key, and texts that no agent chose.
+
+    Pseudonyms of another key are hashed again, unless `pseudonyms_stay` refuses them. An empty text becomes null.
+    """
     kept = None
     if values.earlier:
         is_hashed = _are_pseudonyms(texts)

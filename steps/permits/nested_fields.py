@@ -1,4 +1,7 @@
-"""The rule of nested fields, for every store: a permit names only columns, and a field might have to be withheld."""
+"""Refuses nested columns under a restricting permit, and allows the flattened and added columns of dlt and Sling.
+
+The rule of nested fields, for every store: a permit names only columns, and a field might have to be withheld.
+"""
 
 from __future__ import annotations
 

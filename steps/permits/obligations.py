@@ -1,4 +1,7 @@
-"""The obligations of a permit. Importing this module imports no table library."""
+"""Parses a permit's obligations, such as `min_group_rows` and `min_count`, and refuses those that a step cannot meet.
+
+Importing this module imports no table library.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Give a restricted table the class and the types of the original, for a store of the project.
+"""Gives a restricted table its original class, index and types of pandas, polars or Arrow, for a project's store.
 
 Importing this module imports pandas and pyarrow.
 """

@@ -1,4 +1,4 @@
-"""Remove from a table what its permit withholds: columns, groups that are too small, and numbers that are too low.
+"""Applies a permit to a table in memory: drops withheld columns, small groups, low counts and unused categories.
 
 No byte of what is left carries withheld data: schema metadata does not, and neither do the unused values of a
 dictionary. A large table is restricted batch by batch. Obligations about groups need the size of each group before the
@@ -54,6 +54,8 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
     """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
 
     The result is a table of Arrow. A large one comes in batches, if its value can give batches.
+    Row filters see the original values. Then values are replaced, low counts and small groups are removed, and last the
+    withheld columns are dropped. So groups are formed by the replaced values.
 
     Args:
         keeps_class: give `RestrictedTable.value` the Python class of `value`. Plain rows then count as a table, too.
@@ -246,7 +248,11 @@ class Groups:
 
     @shows_no_value
     def settle(self) -> None:
-        """Decide which groups may stay, when all rows are counted."""
+        """Decide which groups may stay, when all rows are counted.
+
+        A group needs its minimum of rows or persons, also after other small groups are gone. Rows that lack a grouping
+        value never stay.
+        """
         self.withheld = list(self._low.values())
         if not self._counts:
             return

@@ -1,4 +1,4 @@
-"""The content of an asset as the project keeps it: in files, as a loaded value, or wherever a function wrote it."""
+"""Hashes an asset in a project's own store: a file, a folder, a loaded value, or the place that `comity/data` names."""
 
 from __future__ import annotations
 

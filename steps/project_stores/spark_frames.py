@@ -1,4 +1,4 @@
-"""Data frames of Spark, on their way to and from a store of the project. Their rows stay in Spark's executors."""
+"""Restricts, checks and hashes Spark data frames for a project's own store. Their rows stay in Spark's executors."""
 
 # ruff: noqa: S608  # statements consist of quoted names
 

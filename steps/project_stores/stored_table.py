@@ -1,4 +1,4 @@
-"""A table in a store of the project: the part of a value that the store gets, and a look at the store afterwards.
+"""Restricts a value and fits it to the existing table of a project's store, then checks that store's older rows.
 
 The value keeps the class and the columns that its store expects. A store may keep old rows beside the new ones, and a
 function may write by itself. So the record names the columns of the stored table, and there is no record if that table

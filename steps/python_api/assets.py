@@ -1,4 +1,4 @@
-"""`comity.Asset`: an input or an output of `comity.step`, with its place and what is declared about it."""
+"""`comity.Asset`: declares and validates an input or output of `comity.step`, and picks its store (`COMITY_STORE`)."""
 
 from __future__ import annotations
 

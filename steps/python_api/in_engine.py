@@ -1,4 +1,4 @@
-"""An asset of `comity.step` that is a table in an engine."""
+"""Reads, writes and checks an asset of `comity.step` with `table=`, and refuses a query of undeclared inputs."""
 
 from __future__ import annotations
 

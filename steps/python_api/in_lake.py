@@ -1,4 +1,4 @@
-"""An asset of `comity.step` whose `load` returns a table of Delta or Iceberg."""
+"""Verifies and prepares a Delta or Iceberg table that `load` returns in `comity.step`: `write_mode`, `merge_on`."""
 
 from __future__ import annotations
 

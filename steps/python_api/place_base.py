@@ -1,4 +1,4 @@
-"""The base of the places in which `comity.step` reads and writes assets."""
+"""The base class of the places where `comity.step` reads and writes. It refuses values that are not tables."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The places of the assets of `comity.step`: a store of Comity, a store of the caller, or the local node's folder."""
+"""Reads and writes the assets of `comity.step` in Comity's stores, with `load` and `save`, or under a local node."""
 
 from __future__ import annotations
 

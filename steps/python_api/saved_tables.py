@@ -1,4 +1,4 @@
-"""The tables that a block of `comity.step` writes to a place that cannot stage. They wait until the block ends."""
+"""Restricts a table of `comity.step` for `save` or a local node, which cannot stage. It waits until the block ends."""
 
 from __future__ import annotations
 
