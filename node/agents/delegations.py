@@ -1,4 +1,4 @@
-"""An agent and what was delegated to it: who makes a call, and whether it may. Functions of the core."""
+"""Verifies the tickets of an agent's call; enforces suspension, daily requests and rows. Functions of the core."""
 
 from __future__ import annotations
 

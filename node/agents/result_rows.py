@@ -1,5 +1,6 @@
-"""A look at a result: the node checks the person's request, a runner reads the rows, and the request is recorded.
+"""Shows an approver the rows of a waiting result (`comity release show`), and opens files of pooled figures.
 
+The node checks the person's request, a runner reads the rows, and the request is recorded.
 The rows only pass through the node's memory. Spec: docs/spec/policy.md section 8.3.
 """
 

@@ -1,4 +1,4 @@
-"""The turns of agents' calls in the thread that votes, and the runners: a process for each delegation at work."""
+"""Starts, limits and stops the runners: a process for each working delegation, for looks, and for pooled queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables that an agent's statement names, and the steps that ask for their extract and for a result.
+"""Resolves the table names in an agent's SQL, refuses unusable tables, and builds the steps of `query` and `make`.
 
 Functions of the core.
 """

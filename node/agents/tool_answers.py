@@ -1,4 +1,4 @@
-"""The words for an agent on decisions, tables and lineage. Functions of the core.
+"""Builds the answers of an agent's tools: tables, rows, causes, approvers and lineage. Functions of the core.
 
 Each answer is built from named fields. None has a number of rows, a size or a digest of a version: together with an
 extract, these would count what was withheld.

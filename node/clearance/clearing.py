@@ -1,4 +1,7 @@
-"""Applies the table. Only `clear` makes a `Cleared`, and each function that lets something leave demands one."""
+"""Checks a request against the conditions of its use in `table`, and clears or refuses it.
+
+Only `clear` makes a `Cleared`, and each function that lets something leave demands one.
+"""
 
 from __future__ import annotations
 

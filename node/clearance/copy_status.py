@@ -1,5 +1,6 @@
-"""The answer of the table about a copy, as stores, commands and the page show it: its causes, and a result's state.
+"""Says why a copy is held back, and whether a result is waiting, approved, copied, declined or outdated.
 
+Stores, commands and the page show this answer of `table`.
 The records say all of it, so the state of a result is the same after a restart.
 """
 
@@ -97,7 +98,11 @@ def all_results(core: CoalitionCore) -> Iterator[Result]:
 
 
 def results_in(core: CoalitionCore, head: Head) -> Iterator[Result]:
-    """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
+    """For each recipient: the results of a partition, the newest first, back to the one that was copied last.
+
+    A result that can never leave is `declined` or `outdated`. It is `waiting` while any other condition of a copy is
+    unmet, and otherwise `approved`.
+    """
     lasts: dict[str, VersionRecord | None] = {}
     for version in islice(versions_in(core, head), WAITING_MAX):
         for to in recipients_waited_for(core.holdings, version):

@@ -1,4 +1,4 @@
-"""The conditions under which a permit is in force.
+"""Checks that a permit is still in force: its expiry, epoch, owners' rules, quorum, revocations and lists.
 
 Spec: docs/spec/decision.md section 7.
 """

@@ -1,4 +1,4 @@
-"""The conditions about the partner that gets a version, and about results.
+"""Checks that a partner may get a version: membership, releases, approvals, declines and the owners' consent.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -31,7 +31,10 @@ from comity.protocol.pooling.records import is_answer
 
 
 def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
-    """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed."""
+    """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed.
+
+    Exactly one coalition must have both: several are refused like none.
+    """
     for core, version in request.versions:
         asset, shared = version.body.asset, sharing(core, version, request.receiver)
         if len(shared) != 1:
@@ -134,6 +137,7 @@ def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 
 def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
     for core, result, reader, lacks in request.lacks if request.results else ():
         for answer, classes in copy_answers(
             core.holdings, governance_in(core), result, reader, core.clock.now()

@@ -1,4 +1,4 @@
-"""The conditions about the node, and about a version in each of its coalitions."""
+"""Checks that the node may sign, and that a version is usable: lineage, invalidation, newer rules, restores, seal."""
 
 from __future__ import annotations
 
@@ -83,7 +83,11 @@ def no_coalition_is_skipped(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 
 def _why_needed(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
-    """Why a version of one coalition needs the decision of another one, which has no record of it."""
+    """Why a version of one coalition needs the decision of another one, which has no record of it.
+
+    Empty unless `other` governs the asset. Then a restore may have lost its record, or it has releases, or its rules
+    would refuse, drop, mask or filter anything. A missing intent also counts against the version.
+    """
     if not governs(other, version.body.asset):
         return ""
     later = (restore for restore in core.restored.read() if not restore.predates(version.record))

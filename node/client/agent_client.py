@@ -1,4 +1,4 @@
-"""The client for `comity mcp`, and for people who look at agents."""
+"""Sends and cancels the tool calls of `comity mcp`, and fetches agents and their calls for `comity agent`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tools of an agent with their arguments and answers, and the answers about agents for people.
+"""Defines the MCP tools with their descriptions, arguments, limits and answers, and the JSON of `comity agent`.
 
 `comity mcp` makes its list of tools from `TOOLS`. So the docstrings of the arguments are written for the agent.
 """

@@ -1,4 +1,4 @@
-"""Answers of a node about its work: intents, decisions, the node's state, and lineage.
+"""Defines the JSON fields of intents, approvals, votes, decisions and `comity node status`.
 
 These types describe JSON. The node's views build it, and the client, the commands and the web page read it as it
 comes. The words below each field are also in the OpenAPI document and in docs/reference/json.md. The modules beside

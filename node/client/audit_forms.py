@@ -1,4 +1,4 @@
-"""The requests and answers with which `comity audit` has its node ask other members."""
+"""The client and the forms with which `comity audit` has its node fetch records, compare votes and ask witnesses."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The assets in audit mode. Their steps run as before, and the node records how it would have decided on them.
+"""Reads `observed.json`, and matches, adds and ends the patterns of the assets in audit mode.
 
+Steps of these assets run as before, and the node records how it would have decided on them.
 Commands write the wish into a file in the node's home. The node and the bridge read it for each step, so an end is in
 force at once. A beginning counts only when the node has signed it (`comity.node.maintenance.audit_mode_signing`).
 """

@@ -1,4 +1,4 @@
-"""Which of the coalitions of a home is meant. Commands choose by the files, and the node by its cores."""
+"""Resolves `--coalition` and `COMITY_COALITION`. Commands choose among a home's files, the node among its cores."""
 
 from __future__ import annotations
 

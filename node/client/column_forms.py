@@ -1,4 +1,4 @@
-"""The forms by which a step and its node speak of the values in columns. They hold names, and never a value."""
+"""The forms about copies of classed columns, and columns that look like contact data. They hold names, no values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The forms in which a context says what it is."""
+"""The forms of a step's evidence: its measurement, challenges, a device's quote, and the result of checking it."""
 
 from __future__ import annotations
 

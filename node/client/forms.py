@@ -1,4 +1,4 @@
-"""The requests and answers of the local API for programs beside a node.
+"""Defines a step's requests and answers in the local API: intent, permit, start, read, record, check, explain.
 
 These are plain dataclasses. The client reads and writes them, and the server makes its OpenAPI document from them.
 `answers` and the modules beside it have the answers for people who look.

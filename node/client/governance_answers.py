@@ -1,4 +1,4 @@
-"""Answers of a node about governance: the coalition, credentials, owners' statements, records, and observed assets.
+"""Defines the JSON fields of coalitions, proposals, credentials, consents, releases, records and audit mode.
 
 As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
 """

@@ -1,4 +1,4 @@
-"""The requests about rules, and their answers.
+"""Defines the requests and answers for governed assets, copies, deletions, policy trials, proposals, invitations.
 
 They ask which assets policy covers, and whether a member may get a copy of a version. They try the policies of a draft,
 and propose the next epoch. `governance_answers` has the answers for people who look.

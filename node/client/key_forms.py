@@ -1,4 +1,4 @@
-"""The requests for the keys of sealed versions, and the wrapping in which keys travel (HPKE, RFC 9180).
+"""Wraps and unwraps the keys of sealed versions for transport (HPKE, RFC 9180), and defines the requests for them.
 
 Spec: docs/spec/sealing.md.
 """

@@ -1,4 +1,4 @@
-"""The node that starts by itself while somebody develops a project on this machine: a coalition of one.
+"""Finds a project's rules and state folder, and starts its developer's node (`COMITY_LOCAL`), a coalition of one.
 
 A missing node never starts one. There has to be a sign of development: `dagster dev`, a notebook, or
 `COMITY_LOCAL=1`. In a cluster only that variable counts, and a container that Dagster has launched never starts one.

@@ -1,4 +1,4 @@
-"""The look of an officer at a result that waits: the request, the answers, and the job of the runner."""
+"""The forms of `comity release show`: an officer's request to see a waiting result, the answers, the runner's job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client of a node's local API, for the bridge, the commands and scripts.
+"""`NodeClient`, for steps, commands and scripts: reads the token file, and calls the local API with timeouts.
 
 It speaks HTTP/1.1 with JSON over the node's Unix socket, with one connection for each request. So threads and forked
 processes share nothing. It needs only the standard library, msgspec and `comity.protocol`, which `comity` without

@@ -1,4 +1,4 @@
-"""The errors of a request to a node, and which one an answer describes."""
+"""Maps a node's HTTP errors to the client's exceptions (`NodeError`), with hints and whether a retry can help."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forms as values that JSON can hold."""
+"""Converts forms and the bodies of records to JSON values: bytes become hex, and internal fields are left out."""
 
 from __future__ import annotations
 

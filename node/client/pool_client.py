@@ -1,6 +1,9 @@
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001  # these functions are a part of the client
-"""The requests of pooled queries. Each raises `NodeError` if the node refuses, or does not answer."""
+"""Sends the requests of pooled queries to the node, and decrypts a sealed file of figures.
+
+Each request raises `NodeError` if the node refuses, or does not answer.
+"""
 
 from __future__ import annotations
 

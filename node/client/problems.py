@@ -1,4 +1,4 @@
-"""Refusals of local requests: values of the API with a stable code, and parts of their messages."""
+"""Defines `Refused`, the node's API error with a stable code; parses ids in forms, and shortens lists in messages."""
 
 from __future__ import annotations
 

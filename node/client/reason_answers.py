@@ -1,4 +1,4 @@
-"""Answers of a node about reasons: why something is as it is, and how votes came about.
+"""Defines the JSON fields of `comity why`, and of the evaluation trace that shows how votes came about.
 
 As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
 """

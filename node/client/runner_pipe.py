@@ -1,4 +1,4 @@
-"""The jobs that a node gives to the runner of an agent's queries, and the pipe on which they travel.
+"""Defines the jobs for runners of queries, looks and offers; spawns such a process and sends it jobs over a pipe.
 
 The runner is a program in `steps/agent_queries`. It passes statements to its sandbox in the same way.
 """

@@ -1,4 +1,4 @@
-"""The entries of a list that a reader wants, as the query of a request. `node/views/paging.py` applies it."""
+"""Encodes the filters and the page of a list as the query of a request. `node/views/paging.py` applies them."""
 
 from __future__ import annotations
 

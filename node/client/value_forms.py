@@ -1,4 +1,4 @@
-"""The keys and lists that work needs to meet the obligations about values. No record, log or variable holds them."""
+"""The forms and size limits of the pseudonym keys and lists that a step gets. No record, log or variable has them."""
 
 from __future__ import annotations
 

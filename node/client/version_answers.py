@@ -1,7 +1,7 @@
-"""Answers about versions of assets: their lineage, reports about them, and versions that are wrong.
+"""Defines the JSON fields of lineage, uses, withheld rows, invalidated versions, `comity adopt` and `comity exec`.
 
-The reports of `comity adopt` and `comity exec` are here too. These commands make versions, and `comity.dagster_bridge`
-writes their reports.
+Reports for and against a version are here too. `dagster_bridge/adoption.py` and `steps/exec/governed_process.py` write
+the reports of the two commands, which make versions.
 
 As in `answers`, these types describe JSON, and the words below each field are also in the OpenAPI document.
 """

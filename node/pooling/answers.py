@@ -1,4 +1,4 @@
-"""The state of a site's answer to a question, the job that makes it, and its way out. Functions of the core.
+"""Decides when a site makes a new answer, applies the daily limit, and releases the answer. Functions of the core.
 
 Spec: docs/spec/pooling.md section 4.
 """

@@ -1,4 +1,4 @@
-"""A site's offers: their records, the data behind them, and the memory that each uses. Functions of the core."""
+"""Validates, signs and withdraws offers (`comity offer`), and finds their data and memory. Functions of the core."""
 
 from __future__ import annotations
 

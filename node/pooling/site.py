@@ -1,4 +1,4 @@
-"""The tasks of a site: it checks its offers, prepares answers, and replies to askers.
+"""Runs a site's tasks: checks offered tables, prepares answers, replies to askers, and handles `--accept-loss`.
 
 A runner reads the data, so the thread that votes never waits for a table. One answer is worked on at a time.
 """

@@ -1,4 +1,4 @@
-"""The one path of a step to its decision, in a node with one coalition or with several.
+"""Submits a step to one or several coalitions and returns its answer; narrows permits to what all of them allow.
 
 Each coalition that decides on a step gets an intent for its share. The step gets the meet of their answers: an output
 is permitted if all of its deciders permit it, with the columns that all allow and the obligations of each.

@@ -1,4 +1,4 @@
-"""Explains what would be decided on a step now, as this node sees it, and what would lift a deferral.
+"""Predicts this node's decision on a step, and what would lift a deferral, for `comity intent explain`.
 
 The explanation is the meet of what each coalition of the step would decide. Nothing is filed, stored or sent. The
 intent is marked as an explanation, so it is never the same record as a filed one.

@@ -1,4 +1,4 @@
-"""Files the intent of a step in one coalition, or finds the intent that the step resumes. Withdraws an intent."""
+"""Files a step's intent in one coalition or resumes an equal one, renews lapsed permits, and withdraws intents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Puts into an intent what the definitions of a step say about its columns: their classes, and their sources."""
+"""Writes the classes and sources of columns into an intent: from definitions, found copies and older rows."""
 
 from __future__ import annotations
 

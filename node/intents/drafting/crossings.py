@@ -1,5 +1,6 @@
-"""Writes the share of a step for each coalition that decides on it. All that a coalition learns of the others is here.
+"""Describes inputs that cross into another coalition, and refuses crossings without owners' consent or sealing.
 
+It writes the share of a step for each coalition that decides on it. All that a coalition learns of the others is here.
 A version that a coalition has no record of crosses as its governance state, without its name, content or lineage.
 
 Spec: docs/spec/crossing.md section 2.

@@ -1,4 +1,4 @@
-"""Drafts an intent from a step as the bridge describes it. The intent is not filed yet.
+"""Says whether a step is governed, picks its input versions and generations, and signs its intent without filing.
 
 The bridge names assets and hashes. The node adds what only it knows: the slots, the actuations of the inputs, the
 credential, and its signature. Signed policy says which assets are governed.

@@ -1,5 +1,6 @@
-"""Chooses the least harmful way that serves an intent and would be permitted, and says why.
+"""Chooses a step's execution mode (`dry_run`, `sampled`, `isolated` or `staged`), and says why.
 
+The choice is the least harmful way that serves the intent and would be permitted.
 Signed policy says which ways serve a purpose. The credential says in which realms its holder may act. Within both, the
 node that asks chooses, by the records that it holds. Voters judge the chosen way like any other intent.
 

@@ -1,4 +1,4 @@
-"""The lists by which rules leave out rows. The node makes each an input of the steps that it may apply to."""
+"""Adds the lists by which rules leave out rows to a step's inputs, and refuses the step if a list may be stale."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The purpose of a step: what it is by default, and whether the signed policies know it."""
+"""Chooses a step's default purpose, and refuses a purpose that is missing, malformed or unknown to the policies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drafts a step for all of its coalitions: the share that each decides on, in one way and one realm."""
+"""Drafts a step's share for each of its coalitions, in one execution mode and realm; skips steps in audit mode."""
 
 from __future__ import annotations
 

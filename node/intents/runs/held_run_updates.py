@@ -1,4 +1,4 @@
-"""Remembers the runs that an orchestrator holds in its queue, and what each of their steps waits for.
+"""Remembers held runs and what their steps wait for, says when they may go on, and withdraws obsolete intents.
 
 An intent belongs to one run, but other runs that ask for the same wait for it, too. A run whose input is missing has no
 intent at all. The node therefore remembers what waits by run, until the run goes on or its queue reports that it has

@@ -1,4 +1,4 @@
-"""Decides on runs before they are launched, and explains the steps that cannot be decided yet.
+"""Decides on runs before their launch, explains their later steps, and backs off from refused scheduled runs.
 
 If the inputs of a step exist, the launch asks for the step as the step itself would. With the same facts, the step
 later finds its intent and its permit again. A step that reads an output of its own run cannot be asked for before that

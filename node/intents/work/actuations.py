@@ -1,4 +1,4 @@
-"""Records that an output is promoted or discarded, in each coalition that has decided on it.
+"""Checks a finished output against its permit, and records it as a version or as discarded in each coalition.
 
 The bridge hashes, and the node checks the permit. All coalitions check a request before the first one writes. The first
 is one with partners if there is any, and the bridge gets its ids and its sidecars. If the node stops between two
@@ -174,7 +174,11 @@ def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
 def _record_in_coalition(
     core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool
 ) -> list[ActuationAnswer]:
-    """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first."""
+    """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first.
+
+    A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
+    within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
+    """
     candidates = _recordable(core, forms, repeats=repeats)
     answers: list[ActuationAnswer] = []
     size = longest = 0

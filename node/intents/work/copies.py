@@ -1,7 +1,7 @@
-"""Copies of versions for partners: whether policy allows them, and notes of those that only a wildcard makes.
+"""Allows and records copies for partners, names the results that stores must keep, and notes wildcard publishing.
 
-The node keeps a note of each such asset in its home until the asset is published by its name. `comity node doctor`
-reads the notes (`node/maintenance/doctor_home.py`).
+The node keeps a note in its home of each asset that only a wildcard publishes, until it is published by its name.
+`comity node doctor` reads the notes (`node/maintenance/doctor_home.py`).
 """
 
 from __future__ import annotations
@@ -113,7 +113,11 @@ def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseA
 def _refuse_copy(
     request: Request[Literal["copy"]], unmet: Sequence[UnmetCondition], *, copying: bool
 ) -> ReleaseAnswer:
-    """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted."""
+    """Answer with the causes, and with an earlier release if there is one. An attempt to copy is noted.
+
+    If a version needs its own approval, the attempt also signs that it waits, once for each recipient. If the version
+    can never leave, that is the only cause.
+    """
     ((core, version),) = request.versions
     records = [
         copy_record_id(coalition.holdings, twin, request.receiver)

@@ -1,4 +1,6 @@
-"""Says for each output of a permitted step what was done to the values of its inputs, and whether they fit together.
+"""Compares the pseudonym keys of a step's inputs, and refuses queries that could unmask people or miss a list.
+
+It says for each output of a permitted step what was done to the values of its inputs.
 
 Spec: docs/spec/execution.md section 12.2.
 """
@@ -110,7 +112,10 @@ class StepValues:
         return not_empty, list(filter(None, warnings))
 
     def _of_table(self, asset: str) -> tuple[Earlier, str]:
-        """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others."""
+        """The replacements in the inputs. Refuses if pseudonyms that should share a key do not; warns of others.
+
+        Pseudonyms for different purposes, or under an own and a shared key, get at most a warning.
+        """
         inputs = self._inputs_of(asset)
         in_inputs, real = self._replacements_in(asset, inputs), real_columns(inputs)
         refusal, warning = keys_compared(in_inputs, is_step=True)

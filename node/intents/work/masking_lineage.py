@@ -1,4 +1,4 @@
-"""Finds in records which columns of a step's inputs were replaced before, and whether an agent has chosen their values.
+"""Traces through the lineage which columns of a version were masked, and whether an agent has chosen their values.
 
 A column is followed by its name. `protocol/deciding/replaced_values.py` has what follows from the result.
 

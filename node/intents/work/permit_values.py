@@ -1,4 +1,4 @@
-"""Gives work the keys and lists of its permit, and says what was replaced in its inputs."""
+"""Gives a permitted step its own or shared pseudonym keys and its lists, and names the masked columns of inputs."""
 
 from __future__ import annotations
 
@@ -119,6 +119,7 @@ def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent])
 
     The key comes from the step's coalitions with partners whose rules ask for a shared key. If there are none, it comes
     from all those with partners, or else from the own ones.
+    A coalition may use the key of a coalition that it has succeeded.
     """
     purpose = intent.body.purpose
     deciding = [coalition for coalition, _ in together(core, intent.id)]

@@ -1,4 +1,4 @@
-"""Says whether the bytes of an input may be used. The bridge hashes, and the node checks the lineage."""
+"""Verifies an input's digest, which the step computes, against its record and lineage, and explains a mismatch."""
 
 from __future__ import annotations
 
@@ -74,6 +74,8 @@ def _version_to_read(
     """The version that has to be read, by its id in each coalition that has a record of it.
 
     That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
+    The result is empty if the step's intents do not name the input. An intent that this node does not track counts as
+    no decision.
     """
     linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
     intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
@@ -126,6 +128,8 @@ def _compare_with_record(
     """Admit bytes with the recorded asset and partition and, if a digest binds the version, its digest and size.
 
     A step that is too old to know salts is refused a version with a salted digest.
+    Other bytes get `lineage_of_another` if they are those of their sidecar's version, and that version is readable or
+    an own one that was rolled back. Otherwise they get `content_changed`.
     """
     asset, wanted = asset_id(core, form.asset), version.id
     if (version.body.asset, version.body.partition) != (asset, form.partition):

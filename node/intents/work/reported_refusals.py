@@ -1,5 +1,6 @@
-"""Keeps the refusals of the bridge itself. They have no records, so the node keeps the newest in memory until it stops.
+"""Remembers for `comity why` the refusals and failures that steps report, and the copies that were held back.
 
+They have no records, so the node keeps the newest in memory until it stops.
 If a step has read restricted data and failed, the sentence says what policy had withheld.
 """
 

@@ -1,4 +1,4 @@
-"""Gives the keys of this organization's sealed versions, and prepares the requests for those of partners.
+"""Starts sealed outputs, gives the keys of own sealed versions, and prepares the requests for partners' keys.
 
 A key leaves only after its record is on disk. For an output, that record is its start.
 
@@ -128,6 +128,7 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
 
     The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
     digest as its salt.
+    `same_bytes` leaves out earlier versions that may no longer be read, because a step can record any digest.
 
     Args:
         giving: the record, without its versions.
@@ -350,6 +351,7 @@ def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> byte
 
     The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
     must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
+    A version that needs its own approval must have been copied to the partner; that approval may have expired since.
     """
     permit = core.holdings.get(request.permit, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None

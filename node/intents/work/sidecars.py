@@ -1,4 +1,4 @@
-"""The records that lie beside a version: writes them for a version, and takes those that a step has found."""
+"""Builds a sidecar, the records that lie beside a version's file, and admits the sidecars that steps have found."""
 
 from __future__ import annotations
 
@@ -41,6 +41,8 @@ def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
 
 def sidecar_for(core: CoalitionCore, actuation: bytes, *, own: bool = False) -> str:
     """The sidecar of an actuation, in base64. It is the same whenever somebody asks.
+
+    If the intent has more than `ITEMS_REPEATED` items, most own sidecars have only the version and its start.
 
     Args:
         own: whether it lies beside the organization's own version. A partner may lack the other records, so the

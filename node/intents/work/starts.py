@@ -1,4 +1,4 @@
-"""Begins the work on outputs, in each coalition that has decided on them. The starts are on disk before the work.
+"""Checks that a run may use a permit, counts its attempts, and syncs the start in each coalition before the work.
 
 All coalitions check a request before the first one writes. The bridge gets the ids of the first.
 
@@ -159,6 +159,7 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
     The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
     one that has asked for the same. No other run may have begun, except those that this one resumes. On a retry
     (`since`), the permit may have lapsed, but no later record may speak against it.
+    In force means: not expired, of this epoch, with its quorum, and with no new owner's rules or adverse record since.
     """
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     tracked = core.requester.tracked(intent_id)

@@ -1,4 +1,4 @@
-"""Answers a carrier that asks for this member's word in a voucher.
+"""Signs a voucher that a carrier asks this member for, or declines it if the node holds the versions back.
 
 Spec: docs/spec/recognition.md section 2.
 """
@@ -25,7 +25,11 @@ def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Reques
 
 
 def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
-    """The member's word, or why it gives none. The carrier learns no reason from another coalition."""
+    """The member's word, or why it gives none. The carrier learns no reason from another coalition.
+
+    The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
+    agree, and the versions must be valid in all coalitions of this node.
+    """
     decline = decline_of(core.holdings, request.statement, request.crossings, core.clock.now())
     if decline is not None:
         return decline

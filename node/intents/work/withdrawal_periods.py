@@ -1,4 +1,4 @@
-"""Ends the periods of lists: fails the own versions that were made before a list excluded somebody.
+"""Marks own versions out of date when a list has since excluded somebody, and the withdrawal period has ended.
 
 The node never sees a subject. All versions of a list have their index under one key, so it compares the hashes. Nothing
 is stored: a new process reads the same records, and so catches up with periods that ended meanwhile.
@@ -153,6 +153,8 @@ def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
     """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
 
     Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
+    The newest version of the list must still exclude that person; a version that cannot be compared counts as
+    excluding. The period runs from the first exclusion, and is the shorter of those in the permit and in today's rules.
     """
     names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
     revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
@@ -281,8 +283,10 @@ def _end_periods_of_list(
 ) -> Iterator[None]:
     """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
 
-    A period begins when a later version of the list excludes somebody. Its length is that in the permit or that in the
-    rules in force, whichever is shorter. An extract that an agent still uses is left for a later call.
+    A period begins with the first later version that newly excludes somebody whom the newest version still excludes.
+    A version that cannot be compared counts as excluding; one that was taken back is ignored. The period's length is
+    that in the permit or that in the rules in force, whichever is shorter; without either, nothing fails. For an
+    extract, the version made from it fails. It is left for a later call while the agent's request is open, up to a day.
     """
 
     @cache
@@ -333,7 +337,10 @@ def _end_periods_of_list(
 def _since_last_exclusion(
     home: Home, progress: _Progress, versions: Iterable[_ListVersion], code: str
 ) -> Generator[None, None, set[_ListVersion]]:
-    """The versions of a list after which no change has excluded anybody. Each change is compared only once."""
+    """The versions of a list after which no change has excluded anybody. Each change is compared only once.
+
+    A change excludes if it adds to a deny list, removes from an allow list, or cannot be compared.
+    """
     history = list(versions)
     for place in range(len(history) - 1, 0, -1):
         old, new = history[place - 1], history[place]
@@ -357,6 +364,8 @@ def _period_start(
     """When a list first excluded somebody whom one version admitted, and whom the newest still excludes.
 
     Returns None if there is nobody. A version that cannot be compared counts as one that excludes somebody.
+    To exclude is to add to a deny list, or to remove from an allow list. If the newest version cannot be compared, any
+    exclusion counts.
     """
     excluded_now = _excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
