@@ -1,4 +1,4 @@
 """The local HTTP API: routes, access, and the server on the Unix socket.
 
-`app` puts the routes together; each `*_routes` module has those of one role.
+`app` puts the routes together; each `*_routes` module has those of one role or subject.
 """

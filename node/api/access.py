@@ -1,4 +1,4 @@
-"""Access to the local API: tokens, roles, and the limits of a request.
+"""Checks the token and role of each request to the local API, and limits open requests and their bodies.
 
 This ASGI layer is in front of the application. It answers a request without a known token before it reads any of the
 body. `comity node init` makes a token file for each role.

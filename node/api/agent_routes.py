@@ -1,4 +1,4 @@
-"""The routes for `comity mcp`, and those on which people look at agents."""
+"""The routes for the tool calls of `comity mcp`, and for `comity agent list` and `show`."""
 
 from __future__ import annotations
 

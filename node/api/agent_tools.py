@@ -1,4 +1,4 @@
-"""Serves an agent's tools. The node stores every call with its outcome."""
+"""Runs an agent's tools (assets, explain, query, make, wait, why, lineage), and stores each call with its outcome."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The API of a node: over HTTP on a Unix socket, and over TLS for workers if the settings say so.
+"""Assembles the local API from its routes, and turns errors into HTTP statuses.
 
+The API uses HTTP on a Unix socket, and TLS for workers if the settings say so.
 There are four roles: `bridge` runs steps, `agent` calls tools, `reader` only reads, and `operator` submits signed
 records. No role can change a decision. Every error is a `Problem` with a stable code.
 """

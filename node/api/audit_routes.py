@@ -1,5 +1,6 @@
-"""The routes on which `comity audit` has the node ask other members. The command reads the store itself.
+"""The routes on which `comity audit` has the node ask other members for votes, missing records and cosignatures.
 
+The command reads the store itself.
 By the votes that a member has cast, an audit finds the intents that the store lacks (docs/spec/peer.md section 3).
 """
 

@@ -1,4 +1,4 @@
-"""The routes for a code location, from the intent of a step to its result."""
+"""The routes for steps and stores: intents, audit mode, reads, starts, results, checks, copies, partners' assets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The routes about code: its files, its authors and its reviews."""
+"""The routes for `comity code`: the files, authors and reviews of code."""
 
 from __future__ import annotations
 

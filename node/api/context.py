@@ -1,4 +1,4 @@
-"""Common parts of the routes: the node that a request is for, the roles, and the form of answers.
+"""Shared by all routes: a request's node and coalition, allowed roles, repeats, fetching lineage, JSON answers.
 
 A process makes the routes once, however many nodes it runs. Each request brings its own node.
 """

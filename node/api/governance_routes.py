@@ -1,4 +1,4 @@
-"""The routes that try a draft of policies, and those for proposals of the next epoch and invitations.
+"""The routes for `comity policy test`, `intent explain --policy`, and `coalition propose`, `withdraw` and `invite`.
 
 A trial stores and sends nothing.
 """

@@ -1,5 +1,6 @@
-"""Serve an ASGI application with Hypercorn's trio worker: on a Unix socket that only its owner can use, or on a port.
+"""Serves HTTP on the node's Unix socket or on a port: opens it, limits connections, and times out slow clients.
 
+It runs an ASGI application with Hypercorn's trio worker. Only its owner can use the Unix socket.
 Each listener has places of its own for connections. So slow clients of one take no place from those of another.
 """
 

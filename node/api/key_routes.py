@@ -1,4 +1,7 @@
-"""The routes for sealed versions. Keys pass through the node of a reader only in their wrapping."""
+"""The routes that fetch the keys of sealed inputs from their writers, and say which versions a policy seals.
+
+Keys pass through the node of a reader only in their wrapping.
+"""
 
 from __future__ import annotations
 

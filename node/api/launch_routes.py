@@ -1,4 +1,4 @@
-"""The routes for programs that launch runs: ask for a run, and look up the state of held runs."""
+"""The routes for Dagster's launcher and queue: ask for a run, look up held runs, and end them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document, which is enough to write a client.
+"""Builds `/openapi.json`, the OpenAPI document of the local API, which is enough to write a client.
 
 It is made when somebody asks for it, so that a node starts quickly. The words for a field stand below the field in the
 source of its form or answer.

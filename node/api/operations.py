@@ -1,4 +1,6 @@
-"""The operations of an HTTP application: a path, and a function whose annotations say what it takes from a request.
+"""Declares HTTP routes, and parses a request's path, query and JSON body, or refuses it with `form_invalid`.
+
+An operation is a path, and a function whose annotations say what it takes from a request:
 
 - `Request`: the request itself.
 - `Annotated[T, FromRequest(function)]`: the result of an async function, whose parameters follow the same rules.

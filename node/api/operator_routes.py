@@ -1,4 +1,4 @@
-"""The routes for an operator, who hands in signed records."""
+"""The operator's routes: submit signed records, see results and withheld rows, withdraw intents, report on versions."""
 
 from __future__ import annotations
 

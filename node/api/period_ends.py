@@ -1,4 +1,7 @@
-"""Ends the periods of lists in turns with other work: at the node's start, after a new list, and every minute."""
+"""Runs the check for ended withdrawal periods, with a timeout, in turns with the node's other work.
+
+The check runs at the node's start, after a new list, and every minute.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The routes of pooled queries: for the asker's programs, and for the operator of a site."""
+"""The routes for `comity pool` at the asker and `comity offer` at a site. They choose the table's coalition."""
 
 from __future__ import annotations
 

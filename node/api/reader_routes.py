@@ -1,4 +1,4 @@
-"""The routes for readers: the state of the node, decisions with their reasons, versions, and proofs."""
+"""The routes for readers: status, paged lists, decisions, `why`, lineage, bundles, uses, page links and metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the coalition that a request is about, if the node has several and the request names none."""
+"""Chooses a request's coalition if the node has several: by name or id, or else by its record, asset or run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps over the local API: fetch what their judgement needs, and wait for a decision."""
+"""Submits a step, and waits for its decision. First it asks partners for the newest versions of the inputs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The routes for indexes of subjects. The node never sees a subject: the bridge hashes, and the command searches."""
+"""The routes that store and list the indexes of people for `comity why --subject`.
+
+The node never sees a subject: the bridge hashes, and the command searches.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Refuses work that an unavailable ("out") coalition would have to record, too.
+"""While a coalition is unavailable ("out"): refuses work that it must record, and still lists its partners' assets.
 
 `require_open` in `comity.node.core.coalitions` holds back new steps. Call these functions in the worker's thread.
 """

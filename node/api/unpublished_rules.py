@@ -1,4 +1,7 @@
-"""Compares the rules in a step's project with the rules in force. The step sends the texts: no file is opened here."""
+"""Warns or refuses a step whose project has unpublished rules (`rules_not_published`); warns of mistyped outputs.
+
+It compares the project's rules with the rules in force. The step sends the texts: no file is opened here.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The port for workers: programs on other hosts, or of other users, that reach the node over TLS with an own token.
+"""Serves the TLS port for workers: checks their tokens, limits their connections, and reloads the certificate.
 
-It serves the routes of the bridge and of agents, and no others. The node reads a worker's token again at each call.
+Workers are programs on other hosts, or of other users, each with its own token.
+The port serves only the routes of the bridge and of agents. The node reads a worker's token again at each call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hold workers to the bounds of their tokens: the assets that they may make, and the realm.
+"""Refuses a worker's request outside the assets or the realm of its token (`outside_of_token`).
 
 A worker makes the versions that its token covers, and does everything else for those alone: it reads inputs under its
 own intents, starts, records, discards, checks and publishes. Steps that no policy covers have no bounds. Call these

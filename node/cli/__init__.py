@@ -1,5 +1,6 @@
-"""The command `comity`. `app` puts it together from a folder for each subject.
+"""The entry point of `comity`. It escapes characters that the encoding of the output lacks.
 
+`app` puts the command together from a folder for each subject.
 A module has the name of its command: `comity node backup` is in `node.py`, or in a `node_*.py` beside it.
 """
 

@@ -1,4 +1,4 @@
-"""`comity`: the commands of a node, of the members of a coalition, and for verifying what they made.
+"""Registers all commands of `comity`, with its own help text, `--version` and `--help-all`.
 
 A command imports what it needs when it runs. So help is quick, and `comity`
 without the packages of a node has all commands that need none of them.

@@ -1,4 +1,4 @@
-"""`comity agent`: see what an agent does, and suspend, resume or narrow it."""
+"""`comity agent list`, `show`, `suspend`, `resume` and `narrow`: see what an agent does, and stop or limit it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity credential`: the authority to act in an organization's name."""
+"""`comity credential issue`, `list`, `revoke` and `revocations`: give, delegate and end the authority to act."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity key`: make keys, renew those of a node, and replace lost or stolen ones."""
+"""`comity key new`, `show`, `renew`, `lost` and `stolen`: make signing keys, renew a node's, and replace others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity mcp`: serve an agent the tools to query data. `mcp_server` speaks the protocol."""
+"""`comity mcp`: loads the agent's key, finds its node and token (the `.env` file), and starts `mcp_server`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server of the Model Context Protocol behind `comity mcp`. It signs each call, and passes it on to the node.
+"""Speaks the Model Context Protocol for `comity mcp`: lists tools, picks credentials, signs and forwards each call.
 
 It holds the agent's key and a token that is good for these calls alone. The node checks, counts and answers.
 """

@@ -1,4 +1,4 @@
-"""`comity approve`: a person approves or declines an intent with their own key."""
+"""`comity approve`: a person approves or declines an intent with their own key, or withdraws that answer."""
 
 from __future__ import annotations
 

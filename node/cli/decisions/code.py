@@ -1,4 +1,4 @@
-"""`comity code`: sign as the author or the reviewer of code, and show who did."""
+"""`comity code review`, `author`, `show`, `list` and `withdraw`: sign as a reviewer or author, and show who did."""
 
 from __future__ import annotations
 

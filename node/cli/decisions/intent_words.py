@@ -1,4 +1,4 @@
-"""Intents in words: what `comity intent`, `waiting` and `approve` print."""
+"""Prints intents for `comity intent show`, `list` and `explain`, `comity waiting` and `comity approve`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity ticket`: a person or an agent signs, with its own key, that it wants a run."""
+"""`comity ticket`: a person or an agent signs a launch ticket with its own key, for a held run or into a file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity waiting`: list what waits for people."""
+"""`comity waiting`: list the intents, copies and proposals that wait. `intent_words` prints the entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity why`: the reasons for a state, and who can fix it.
+"""`comity why`: asks each coalition, and prints the details below the first line: requests, causes, fixes, work.
 
 `why_first_line` has the first line, and `why_subject` the decisions about one person.
 """

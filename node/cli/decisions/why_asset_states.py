@@ -1,4 +1,4 @@
-"""Reads a node's answer to `comity why`: the state of each asset, and what its permit does to columns and rows."""
+"""Derives the facts for the first line of `comity why`: the request that counts, its state, and what was withheld."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first line of `comity why`: what became of an asset, a column, an intent or a run, and the reason.
+"""Words the first line of `comity why`: what became of an asset, a column, an intent or a run, and the reason.
 
 The line says only what the node has seen. An asset is *written* if a record says so, and a column was *dropped* only if
 that record names the columns of the table. `why_asset_states` reads the node's answer, and this module has the

@@ -1,4 +1,4 @@
-"""`comity coalition`: found a coalition, sign its epochs, join it, and show it."""
+"""`comity coalition new`, `show`, `join FILE`, `merge`, `roots` and `list`, and the options of `sign` and `join`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity coalition invite` and `fingerprint`: found a coalition with partners, or admit a member, without a file."""
+"""Checks the options of `comity coalition invite`, and runs `comity coalition fingerprint`.
+
+An invitation founds a coalition with partners, or admits a member, without a file. `inviting` does the work.
+"""
 
 from __future__ import annotations
 

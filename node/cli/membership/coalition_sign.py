@@ -1,4 +1,4 @@
-"""The three uses of `comity coalition sign`: sign a file, renew the node's certificates, take back a signature."""
+"""`comity coalition sign`: finds, shows and signs a coalition file or a proposal; `--undo` withdraws the signature."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The content of a coalition file in words: members, rules, classification, and the changes of a draft."""
+"""Prints a coalition file for `comity coalition show` and `sign`: members, signatures, rules, a draft's changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The effects of the next epoch on the members that stay, in words: faults, upgrades, and the data of who leaves."""
+"""Warns of a draft's effects before signing: faults, upgrades, dropped keys, newly shared assets, departing members."""
 
 from __future__ import annotations
 

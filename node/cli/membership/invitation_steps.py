@@ -1,4 +1,4 @@
-"""The steps that both sides of an invitation take: compare the keys, join, and issue the credential for automation."""
+"""Both sides of an invitation: compare keys (`--expect-key`, `--fingerprint`), join, and apply `--automation`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The inviter's side of an invitation. Its signature under the draft leaves only after the newcomer has signed.
+"""The inviter's side of `comity coalition invite`: prints codes, waits for newcomers, and drafts the epoch.
+
+The inviter's signature under the draft leaves only after the newcomer has signed.
 
 Spec: docs/spec/invitations.md section 4.
 """

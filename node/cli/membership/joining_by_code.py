@@ -1,4 +1,4 @@
-"""The newcomer's side of an invitation: `comity coalition join CODE`.
+"""The newcomer's side of `comity coalition join CODE`: connects and retries, checks and signs the draft, and waits.
 
 Spec: docs/spec/invitations.md section 4.
 """

@@ -1,4 +1,4 @@
-"""`comity node backup` and `comity node restore`."""
+"""`comity node backup`, `restore` and `restore --confirm`: their options, the order of a restore, and the advice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Start a node in the background, and stop the node of a home."""
+"""`comity node start --detach` and `node stop`: spawn the background process or signal it, and wait."""
 
 from __future__ import annotations
 

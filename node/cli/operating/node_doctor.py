@@ -1,4 +1,4 @@
-"""`comity node doctor`: find problems of a home and its node, and the commands that fix them."""
+"""`comity node doctor`: prints the findings of `node/maintenance/doctor.py`, and the commands that fix them."""
 
 from __future__ import annotations
 

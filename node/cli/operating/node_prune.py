@@ -1,4 +1,4 @@
-"""`comity node prune`: remove the records of old decisions that nothing rests on."""
+"""`comity node prune`: all its options, and `--older-than`, which removes old decisions that nothing rests on."""
 
 from __future__ import annotations
 

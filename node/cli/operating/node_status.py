@@ -1,4 +1,4 @@
-"""`comity node status`: which members a node reaches, and whether a decision is possible."""
+"""`comity node status`: prints reachable members, quorum, witnesses and open intents, and waits with `--until`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity worker`: tokens for programs on other hosts, or of other users, that run governed steps."""
+"""`comity worker issue`, `check`, `list` and `revoke`: tokens for steps and agents on other hosts or of other users."""
 
 from __future__ import annotations
 

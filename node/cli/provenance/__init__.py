@@ -1,1 +1,1 @@
-"""Results and their proof: `comity lineage`, `verify`, `verification`, `uses`, `withheld`, `audit`, `usage`."""
+"""Provenance: `comity lineage`, `verify`, `verification`, `invalidate`, `uses`, `withheld`, `audit`, `usage`."""

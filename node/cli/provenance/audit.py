@@ -1,4 +1,4 @@
-"""`comity audit`: write a report for an auditor."""
+"""`comity audit`: checks the filters, warns of unknown names, and has `node/audit` write a report for an auditor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity lineage`: show where data come from, and export the proof."""
+"""`comity lineage show`, `export` and `carry`: print ancestors, write a bundle or `--format`, link an old coalition."""
 
 from __future__ import annotations
 

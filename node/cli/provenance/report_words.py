@@ -1,4 +1,4 @@
-"""The lines about a report that `comity audit` and `comity verify` both print."""
+"""Prints an audit report's verdict, coverage and changes of members, for `comity audit` and `comity verify`."""
 
 from __future__ import annotations
 

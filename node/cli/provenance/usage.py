@@ -1,4 +1,4 @@
-"""`comity usage`: count what was made, and compare a partner's count with one's own."""
+"""`comity usage`: count governed materializations, sign the count, and check a partner's count with `--compare`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity verification`: report in the organization's name whether a version of an asset is right."""
+"""`comity verification publish`, `list` and `withdraw`: confirm or invalidate a version, or compare its `--file`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity verify`: check a bundle, or a folder of `comity audit` or `comity usage`, without a node."""
+"""`comity verify`: finds the roots (`--roots`, `--fingerprint`), and verifies and prints a bundle, without a node.
+
+`verify_report` takes a folder of `comity audit` or `comity usage`, and `verify_pooled` the proof of a pooled query.
+"""
 
 from __future__ import annotations
 

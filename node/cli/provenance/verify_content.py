@@ -1,4 +1,4 @@
-"""Describes the content of a version, from the records of a verified bundle alone."""
+"""Words a version's SHA-256, columns and restrictions for `comity verify`, from the verified bundle alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity verify` for a folder of `comity audit` or `comity usage`."""
+"""`comity verify` for a folder of `comity audit` or `comity usage`, with `--after`, `--witness` and `--require`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity audit-mode`: let assets run as before while the node notes how it would have decided."""
+"""`comity audit-mode start`, `end` and `report`: let assets run as before, and print what policy would change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity evidence`: check the evidence of a TPM or a confidential machine. It needs no node and no home."""
+"""`comity evidence check`: reads the files of a TPM or a confidential machine, and prints their checks and tier.
+
+It needs no node and no home.
+"""
 
 from __future__ import annotations
 

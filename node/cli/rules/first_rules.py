@@ -1,4 +1,4 @@
-"""Rules that are proposed from a Dagster project or from scripts, for `comity init` and `comity policy template`."""
+"""Reads a Dagster project or scripts, and writes and explains first rules, for `comity init` and `policy template`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity owner-policy`: how an owner consents to the use of its data."""
+"""`comity owner-policy publish`: an owner sets live or standing consent, and rules for the use of its data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity policy`: write rules, check them, try them on past decisions, and bring them into force."""
+"""`comity policy template`, `lint` and `test`; the options of `publish`, and its draft in a file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asks the running node which assets it knows, and what a draft of policies would do to them."""
+"""For `comity policy`: asks the node for its assets, and prints the versions and copies that new rules outdate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity reference`: the code and the machines that a publisher recognises."""
+"""`comity reference publish`, `endorse` and `withdraw`: trusted code, packages and machines, and makers' files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity release`: agree that partners get copies of an asset."""
+"""`comity release approve`, `decline`, `withdraw` and `list`: agree that partners get copies of an asset or version."""
 
 from __future__ import annotations
 

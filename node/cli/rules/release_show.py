@@ -1,4 +1,4 @@
-"""`comity release show`: the officer's look at a result that waits."""
+"""`comity release show`: prints the facts and rows of a result that waits, and signs the officer's look."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The part of `comity release` that approves or declines single versions, for releases with `each_version`."""
+"""Chooses and confirms the versions that `comity release approve` and `decline` sign, with `each_version`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`comity transition`: an owner waives its consent right over data, lets their tier fall, or lets them cross."""
+"""`comity transition`: publish, list and withdraw waivers, and consents to a lower tier or another coalition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`comity exec`: govern a process without an orchestrator, with the same decisions and the same lineage."""
+"""`comity exec`: reads the options and the intent file, prints the result, and sets the exit status.
+
+`steps/exec` governs the process without an orchestrator, with the same decisions and the same lineage.
+"""
 
 from __future__ import annotations
 

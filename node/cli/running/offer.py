@@ -1,4 +1,4 @@
-"""`comity offer`: a site offers a table for pooled queries, and sees what was asked and what has left."""
+"""`comity offer`: a site offers or withdraws a table for pooled queries, sees what has left, and uses `--let-go`."""
 
 from __future__ import annotations
 

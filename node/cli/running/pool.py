@@ -1,4 +1,4 @@
-"""`comity pool`: one question to all sites, and one pooled answer."""
+"""`comity pool`: asks all sites one question, and prints or writes the pooled answer; `--tables` and `--explain`."""
 
 from __future__ import annotations
 

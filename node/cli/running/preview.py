@@ -1,4 +1,4 @@
-"""`comity preview`: the preview of a pull request, from its credential to its end."""
+"""`comity preview start`, `accept` and `end`: a pull request's credential, its passed code, and its removal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs a command that only looks once for each coalition of a home, so that people get the answer of each."""
+"""Repeats a read-only command for each coalition of the node, and combines the errors and exit statuses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The running command, with its home and its coalition. The commands that it prints are completed for them."""
+"""Adds `--home` or `--coalition` to printed commands, finds a developer's node, and warns of unavailable coalitions."""
 
 from __future__ import annotations
 

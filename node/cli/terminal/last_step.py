@@ -1,4 +1,4 @@
-"""The step that made an asset's newest version, so that a command can ask what the same step would get now."""
+"""Rebuilds the step of an asset's newest version, so that `policy publish` and `prune --snapshots` can judge it now."""
 
 from __future__ import annotations
 

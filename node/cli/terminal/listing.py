@@ -1,4 +1,4 @@
-"""The lists of a node on the command line: the chosen entries, and the line about those that are left out."""
+"""Filters and pages the `list` commands (`--asset`, `--before`, `--limit`), and says which entries are left out."""
 
 from __future__ import annotations
 
