@@ -230,10 +230,12 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
 
 def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | Window]:
     """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
-    return _belongs(node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key)
+    return _partition_filter(
+        node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
+    )
 
 
-def _belongs(
+def _partition_filter(
     partitions: dg.PartitionsDefinition[Any] | None, expr: Any, partition: str, key: dg.AssetKey
 ) -> dict[str, str | Window]:
     expr = expr.value if isinstance(expr, (dg.TextMetadataValue, dg.JsonMetadataValue)) else expr

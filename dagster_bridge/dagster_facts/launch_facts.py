@@ -112,13 +112,13 @@ def launch_facts(
         ConfigError: a partition does not exist, a partner's asset has no name, or there are more partitions than one
             intent can hold.
     """
-    by_unit = _made(run, graph, instance)
+    by_unit = _assets_by_unit(run, graph, instance)
     if not by_unit:
         return None
     all_keys = {key for keys in by_unit.values() for key in keys}
     partitions = _partitions(run, instance, partitions_among(graph, all_keys))
     units = [
-        _unit(name, keys, graph, instance, partitions, stores, unseen)
+        _planned_step(name, keys, graph, instance, partitions, stores, unseen)
         for name, keys in sorted(by_unit.items())
     ]
     units = [replace(unit, awaits_answers=all(name in pooled for name in unit.keys)) for unit in units]
@@ -129,10 +129,14 @@ def assets_concerned(
     run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> tuple[frozenset[str], frozenset[str]]:
     """As `names_concerned`, for a run."""
-    return names_concerned(graph, {key for keys in _made(run, graph, instance).values() for key in keys})
+    return names_concerned(
+        graph, {key for keys in _assets_by_unit(run, graph, instance).values() for key in keys}
+    )
 
 
-def _made(run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance) -> dict[str, set[dg.AssetKey]]:
+def _assets_by_unit(
+    run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
+) -> dict[str, set[dg.AssetKey]]:
     """The assets that a run makes, by unit of work."""
     if run.execution_plan_snapshot_id is None:
         return {}
@@ -145,7 +149,7 @@ def _made(run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance) -
     return by_unit
 
 
-def _unit(
+def _planned_step(
     name: str,
     keys: set[dg.AssetKey],
     graph: AssetGraph,

@@ -47,7 +47,9 @@ def _resource(within: Any, path: str) -> Generator[object]:
     with contextlib.ExitStack() as stack:
         if isinstance(within, dg.Definitions):
             own = dict(pair for assets in assets_defs_of(within) for pair in assets.resource_defs.items())
-            built = _built(wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack)
+            built = _build_resource(
+                wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack
+            )
         elif key in within.scoped_resources_builder.resource_instance_dict:
             built = within.scoped_resources_builder.build({key})
         else:
@@ -57,7 +59,7 @@ def _resource(within: Any, path: str) -> Generator[object]:
             for run_config in filter(None, configs):
                 config.update(run_config.get("resources") or ())
             options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
-            built = _built(job.resource_defs, key, config, stack, **options)
+            built = _build_resource(job.resource_defs, key, config, stack, **options)
         try:
             resource = reduce(getattr, attributes, getattr(built, key))
         except AttributeError as exc:
@@ -65,7 +67,7 @@ def _resource(within: Any, path: str) -> Generator[object]:
         yield resource
 
 
-def _built(
+def _build_resource(
     definitions: Mapping[str, dg.ResourceDefinition],
     key: str,
     configured: Mapping[str, Any],

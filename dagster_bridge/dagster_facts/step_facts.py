@@ -63,10 +63,10 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
         ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
     """
     public = dg.OpExecutionContext(context)
-    keys = _made(context)
+    keys = _output_keys(context)
     partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
     graph = context.job_def.asset_layer.asset_graph
-    where, read = f"step {context.step.key}", _read(context, keys)
+    where, read = f"step {context.step.key}", _input_keys(context, keys)
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = resumed_runs(context.instance, context.dagster_run)
@@ -101,8 +101,8 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
 
 def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
     """As `names_concerned`, for a step."""
-    keys = _made(context)
-    return names_concerned(context.job_def.asset_layer.asset_graph, keys, _read(context, keys))
+    keys = _output_keys(context)
+    return names_concerned(context.job_def.asset_layer.asset_graph, keys, _input_keys(context, keys))
 
 
 def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
@@ -195,7 +195,7 @@ def metadata_in(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str,
     return layer.get(key).metadata if layer.has(key) else {}
 
 
-def _made(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
+def _output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     """The asset keys that the unit materializes in this run, in the order of their names."""
     assets_def = context.assets_def
     if assets_def is None or not assets_def.is_materializable:
@@ -203,7 +203,7 @@ def _made(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
     return tuple(sorted(assets_def.keys, key=lambda key: tuple(key.path)))
 
 
-def _read(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+def _input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """The asset keys that the unit reads: its inputs, and what its assets depend on."""
     outputs = frozenset(keys)
     assets_def = context.assets_def

@@ -145,7 +145,9 @@ def importing() -> Generator[None]:
         if module.partition(".")[0] not in ("dagster", "dagster_shared"):
             raise
         _require_supported()
-        raise _changed([".".join([module, *re.findall(r"import name '(\w+)'", str(exc))])]) from exc
+        raise _changed_names_error(
+            [".".join([module, *re.findall(r"import name '(\w+)'", str(exc))])]
+        ) from exc
 
 
 def check_dagster() -> None:
@@ -159,7 +161,7 @@ def check_dagster() -> None:
         if not _exists(place, name, arguments)
     ]
     if gone:
-        raise _changed(gone)
+        raise _changed_names_error(gone)
 
 
 def _exists(place: str, name: str, arguments: int) -> bool:
@@ -185,7 +187,7 @@ def _require_supported() -> None:
         )
 
 
-def _changed(gone: Iterable[str]) -> ConfigError:
+def _changed_names_error(gone: Iterable[str]) -> ConfigError:
     return ConfigError(
         f"Dagster {_version()} has changed {', '.join(gone)}, which Comity needs: install an earlier version of"
         " Dagster, or a later one of Comity"

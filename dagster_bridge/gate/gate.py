@@ -390,7 +390,7 @@ class Gate:
             what = f"step {step_key} may be governed and cannot be decided"
             raise unavailable(what, exc) from exc
         except NodeError as exc:
-            if not isinstance(exc, DENIED) and self._is_observed(facts):
+            if not isinstance(exc, DENIED) and self._is_in_audit_mode(facts):
                 return None
             raise not_asked(step_key, exc) from exc
         self._cached_answer(context).in_audit_mode = answer.in_audit_mode
@@ -418,7 +418,7 @@ class Gate:
             context.instance.add_run_tags(context.run_id, tags)
         raise not_permitted(step_key, answer, self._clock() - began, _RUN_AGAIN)
 
-    def _is_observed(self, facts: StepFacts) -> bool:
+    def _is_in_audit_mode(self, facts: StepFacts) -> bool:
         """Whether everything that a step makes is in audit mode, so that a fault of the node must not stop it."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)

@@ -121,7 +121,7 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
         raise ConfigError(
             "a test asks no site. Define an asset of the same name with made-up figures in its place"
         )
-    gate, output = _gate(context), context.step.step_outputs[0]
+    gate, output = _production_gate(context), context.step.step_outputs[0]
     key, manager = output.properties.asset_key, manager_of(context, output.name)
     is_alone = (
         pools(context.op_def) and len(context.step.step_outputs) == 1 and not context.node_handle.parent
@@ -158,7 +158,7 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
     add_partition_metadata(context, key, {"": metadata})
 
 
-def _gate(context: StepExecutionContext) -> Gate:
+def _production_gate(context: StepExecutionContext) -> Gate:
     """The gate of a step. Raises: ConfigError: it has none, or the step does not run as production's automation."""
     gate = gate_of(context.op_def)
     if not isinstance(gate, Gate):

@@ -119,7 +119,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._compared_at = now
             self._tell_ended(launcher)
         for run in oldest_runs(self._instance, [dg.DagsterRunStatus.STARTING], {}, STARTING_MAX):
-            with _apart(run):
+            with _logging_errors(run):
                 self._look_at_starting(launcher, run, now)
 
     def cancel_run(self, run_id: str) -> bool:
@@ -155,7 +155,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             return
         standings = _standings(launcher, runs)
         for run in runs:
-            with _apart(run):
+            with _logging_errors(run):
                 self._look_at(launcher, run, standings.get(run.run_id), now)
 
     def _look_at(
@@ -252,7 +252,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
 
 
 @contextlib.contextmanager
-def _apart(run: dg.DagsterRun) -> Generator[None]:
+def _logging_errors(run: dg.DagsterRun) -> Generator[None]:
     """Log an error about one run, and go on with the others. A launcher that is not ours may raise anything."""
     try:
         yield

@@ -117,7 +117,9 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     for unit in facts.units:
         if unit.name in now:
             permitted |= _permitted_slots(unit, now[unit.name])
-            waiting |= {(_name(output.asset), output.partition) for output in now[unit.name].left_waiting}
+            waiting |= {
+                (_without_member(output.asset), output.partition) for output in now[unit.name].left_waiting
+            }
         else:
             group = permitted if unit.inside <= permitted else waiting
             group |= _foreseen_slots(unit, later.get(unit.name), permitted | waiting)
@@ -134,7 +136,9 @@ def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
     if answer.outcome not in PERMITTED:
         return frozenset()
     listed = {
-        (_name(output.asset), output.partition) for output in answer.outputs if output.mode in PERMITTED
+        (_without_member(output.asset), output.partition)
+        for output in answer.outputs
+        if output.mode in PERMITTED
     }
     return unit.slots & listed
 
@@ -145,7 +149,7 @@ def _foreseen_slots(unit: PlannedStep, answer: ExplainAnswer | None, permitted: 
     return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
 
 
-def _name(asset: str) -> str:
+def _without_member(asset: str) -> str:
     """The id of an own asset as forms spell it: without the member."""
     return asset.partition("/")[2]
 

@@ -345,7 +345,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return refused("definitions_not_governed", message)
         if gate.asks_at_step or not facts.now:
             return PROCEED
-        form = _form_of(self._instance, run, gate, facts, holds=self._holds())
+        form = _form_of(self._instance, run, gate, facts, holds=self._can_hold_runs())
         return replace(self._decided(form, facts), facts=facts)
 
     def _decided(self, form: LaunchForm, facts: LaunchFacts) -> Decision:
@@ -374,7 +374,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         current = self._instance.get_run_by_id(run.run_id)
         self._inner.launch_run(LaunchRunContext(dagster_run=current or run, workspace=context.workspace))
 
-    def _holds(self) -> bool:
+    def _can_hold_runs(self) -> bool:
         """Whether runs are held. Without Comity's queue, nothing would release them."""
         return getattr(self._instance.run_coordinator, "holds_governed_runs", False) is True
 
@@ -388,13 +388,13 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             self.client().end_run(EndedRunForm(run_id))
 
     def _hold(self, run: dg.DagsterRun, decision: Decision) -> None:
-        if not self._holds():
+        if not self._can_hold_runs():
             self._end(run, decision, f"{words_of(decision)}. Launch it again when that has arrived")
             return
         if decision.held_already:
             other = self._instance.get_run_by_id(decision.held_already)
             if other is not None and not other.is_finished:
-                self._leave_to(run, decision, other)
+                self._cancel_as_duplicate(run, decision, other)
                 return
             # The other run ended or was deleted, and the node was not told. At the next request the node remembers this
             # run instead.
@@ -404,7 +404,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._instance.add_run_tags(run.run_id, hold_tags(decision, since) | {ASKED_AT_TAG: time_text(now)})
         enqueue_again(self._instance, run)
 
-    def _leave_to(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
+    def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
         message = (
             f"Comity: run {other.run_id} is already held for the same assets and will materialize them, so this run is"

@@ -71,11 +71,13 @@ def _ranges(
     for keys, group in groupby(selections, key=lambda selection: selection[1]):
         partitions = [partition for partition, _ in group]
         if keys:
-            ends = _products(partitions) if has_dimensions else [(partitions[0], partitions[-1])]
+            ends = (
+                _multidimensional_ranges(partitions) if has_dimensions else [(partitions[0], partitions[-1])]
+            )
             yield from (Part(keys, first, last) for first, last in ends)
 
 
-def _products(partitions: Iterable[str]) -> list[tuple[str, str]]:
+def _multidimensional_ranges(partitions: Iterable[str]) -> list[tuple[str, str]]:
     """First and last partition of each range. With several dimensions, Dagster combines one range of each dimension."""
     ranges: list[tuple[str, str]] = []
     before: list[str] = []

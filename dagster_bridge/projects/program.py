@@ -165,11 +165,11 @@ def _imported(file: str) -> ModuleType:
     return module
 
 
-def _nothing() -> dg.Definitions:
+def _empty_definitions() -> dg.Definitions:
     return dg.Definitions()
 
 
-_LAZY: Final[type] = type(dg.definitions(_nothing))
+_LAZY: Final[type] = type(dg.definitions(_empty_definitions))
 """What `@dg.definitions` makes of a function. Dagster does not name it."""
 
 
@@ -313,13 +313,15 @@ def _outcomes(logs: Sequence[dg.EventLogEntry]) -> list[dict[str, Any]]:
         if event.event_type_value == "ASSET_MATERIALIZATION_PLANNED" and event.asset_key is not None:
             planned[event.asset_key.to_user_string()] = event.step_key or ""
         elif event.event_type_value == "ASSET_MATERIALIZATION":
-            rows.append(_made(event, entry.timestamp))
+            rows.append(_materialized_outcome(event, entry.timestamp))
         elif event.is_step_failure:
             ended = {name for row in rows for name in row["assets"]}
-            rows.append(_failed(event, {name: step for name, step in planned.items() if name not in ended}))
+            rows.append(
+                _failure_outcome(event, {name: step for name, step in planned.items() if name not in ended})
+            )
         elif event.is_job_failure and not any(row["step"] for row in rows):
             # No step has begun, for instance because a resource cannot be made.
-            why = _words_of(event.job_failure_data.error)
+            why = _error_text(event.job_failure_data.error)
     reported = {name for row in rows for name in row["assets"]}
     left = [name for name in planned if name not in reported]
     return rows + ([_outcome(left, "not begun", message=why)] if left or why else [])
@@ -330,7 +332,7 @@ def _outcome(assets: list[str], outcome: str, **more: Any) -> dict[str, Any]:
     return {"assets": assets, "outcome": outcome, **blank, "at": 0.0, "causes": [], "message": "", **more}
 
 
-def _made(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
+def _materialized_outcome(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
     version = event.step_materialization_data.materialization
     values = {key: entry.value for key, entry in version.metadata.items()}
     return _outcome(
@@ -343,7 +345,7 @@ def _made(event: dg.DagsterEvent, at: float) -> dict[str, Any]:
     )
 
 
-def _words_of(error: Any) -> str:
+def _error_text(error: Any) -> str:
     """An error as its author wrote it, with the last line of the project that led to it."""
     while error is not None and error.cause is not None:
         # Dagster wraps the errors of a project.
@@ -354,12 +356,12 @@ def _words_of(error: Any) -> str:
     return "\n".join([error.message.strip(), *frames[-1:]]).strip()
 
 
-def _failed(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
+def _failure_outcome(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any]:
     failure = event.step_failure_data
     raised, error = failure.user_failure_data, failure.error
     metadata: dict[str, Any] = {key: entry.value for key, entry in raised.metadata.items()} if raised else {}
     terms = [*metadata.get("comity/causes", []), *metadata.get("comity/needs", [])]
-    message = (raised.description if raised is not None else None) or _words_of(error)
+    message = (raised.description if raised is not None else None) or _error_text(error)
     return _outcome(
         [name for name, step in planned.items() if step == event.step_key],
         str(metadata.get("comity/outcome", "failed")),

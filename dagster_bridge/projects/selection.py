@@ -68,7 +68,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
             checks |= dict.fromkeys(() if function.keys else its_checks, why)
     for key in sorted(left):
         below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
-        for descendant in sorted(_together(graph, below) & keys - set(left)):
+        for descendant in sorted(_with_required_neighbours(graph, below) & keys - set(left)):
             left[descendant] = f"it is made from {key.to_user_string()}"
     named = {key.to_user_string(): why for key, why in left.items()}
     rest = keys - set(left)
@@ -104,7 +104,7 @@ def _resolved(selection: Any, graph: Any) -> set[dg.AssetKey]:
     return set(selection.resolve(graph))
 
 
-def _together(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+def _with_required_neighbours(graph: Any, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """Assets with those that the same functions make, if a function cannot make one alone."""
     return _resolved(dg.AssetSelection.assets(*keys).required_multi_asset_neighbors(), graph)
 
@@ -161,7 +161,7 @@ def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
         if not keys & graph.materializable_asset_keys:
             raise ProjectError(f"{text!r} selects no asset that the project materializes{_hint(graph, text)}")
         selected |= keys
-    return _together(graph, selected & graph.materializable_asset_keys)
+    return _with_required_neighbours(graph, selected & graph.materializable_asset_keys)
 
 
 def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKey]]]:

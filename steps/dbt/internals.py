@@ -228,13 +228,15 @@ class Model:
 
     def adds_to_table(self) -> bool:
         """Whether this run of dbt adds to a table that exists."""
-        return self.keeps_table and self._keeps("table")
+        return self.keeps_table and self._keeps_existing("table")
 
     def refreshes_view(self) -> bool:
         """Whether this run of dbt refreshes a materialized view, and does not read the query of the model."""
-        return self._node.config.materialized == "materialized_view" and self._keeps("materialized_view")
+        return self._node.config.materialized == "materialized_view" and self._keeps_existing(
+            "materialized_view"
+        )
 
-    def _keeps(self, kind: str) -> bool:
+    def _keeps_existing(self, kind: str) -> bool:
         relation = self.relation()
         if relation is None or relation.type != kind:
             return False

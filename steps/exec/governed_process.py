@@ -222,7 +222,7 @@ class _Process:
             course.start(list(permitted.values()), has_read=bool(report.inputs))
             report.intent, report.permit = course.answer.intent, course.answer.permit
             self.client.work_begins(self.say)
-            variables |= self._words(course.answer, permitted)
+            variables |= self._permit_variables(course.answer, permitted)
             descriptor = sys.stderr.fileno() if plan.quiet_output else None
             ended = run_command(plan.command, variables, self.say, descriptor)
             report.status = ended.status
@@ -337,7 +337,9 @@ class _Process:
             variables[f"COMITY_INPUT_{name.upper()}"] = str(path)
         return variables
 
-    def _words(self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]) -> dict[str, str]:
+    def _permit_variables(
+        self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]
+    ) -> dict[str, str]:
         """The environment variables that describe the permit."""
         allowed = {
             name: {
@@ -477,13 +479,15 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
     others = [name for name in gone if name not in undeclared]
     sentences: list[str] = []
     if undeclared:
-        sentences.append(f"{_left_out(undeclared)}: not listed in `columns` of the output in the intent file")
+        sentences.append(
+            f"{_dropped_columns_text(undeclared)}: not listed in `columns` of the output in the intent file"
+        )
     if others and permitted.all_columns:
-        sentences.append(f"{_left_out(others)}: not listed in `columns` of {asset} in the policy")
+        sentences.append(f"{_dropped_columns_text(others)}: not listed in `columns` of {asset} in the policy")
     elif others:
         sentences.append(
-            f"{_left_out(others)}: not included in the permit. `comity why {asset}` names the rule. If no rule names a"
-            " column, add it to `columns` of the asset in the policy"
+            f"{_dropped_columns_text(others)}: not included in the permit. `comity why {asset}` names the rule."
+            " If no rule names a column, add it to `columns` of the asset in the policy"
         )
     sentences += [
         f"{'1 row is' if part.rows == 1 else f'{part.rows} rows are'} left out: the permit asks for {part.obligation}"
@@ -497,7 +501,7 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
     ]
 
 
-def _left_out(names: list[str]) -> str:
+def _dropped_columns_text(names: list[str]) -> str:
     listed = ", ".join(map(repr, names))
     return f"the column {listed} is left out" if len(names) == 1 else f"the columns {listed} are left out"
 

@@ -59,10 +59,10 @@ def who_asks(
     chosen = preview_of(os.environ) or credential
     if chosen.startswith(PREVIEW):
         return chosen, None
-    return credential, requester if requester is not None else _ticket(ticket)
+    return credential, requester if requester is not None else _requester_from_file(ticket)
 
 
-def _ticket(ticket: Path | str | None) -> Requester | None:
+def _requester_from_file(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
         require_filled(os.environ, TICKET_VARIABLE, "to work without a ticket")
     named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")

@@ -208,7 +208,7 @@ def require_known(obligations: Iterable[TermForm]) -> None:
 
 def count_obligations(terms: Iterable[TermForm]) -> list[CountObligation]:
     """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
-    return strictest(_parse_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    return strictest(_parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
 
 
 def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
@@ -217,7 +217,7 @@ def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
     return sorted(largest.values())
 
 
-def _parse_obliged(term: TermForm) -> CountObligation:
+def _parse_count_obligation(term: TermForm) -> CountObligation:
     least_key = _LEAST.get(term.code)
     if least_key is None:
         raise unwritable(

@@ -130,7 +130,7 @@ class InEngine(Place):
         engine, read = target.engine, tables_read(target, query.sql)
         for name in sorted(read.difference(target.among(read, self._known).values())):
             reads = f"the query of {self.asset.name} reads {engine.named(name)}, which is no input"
-            if assets := _undeclared(course, replace(target, name=name).dataset()):
+            if assets := _undeclared_assets_in(course, replace(target, name=name).dataset()):
                 cure = f"It holds the governed asset {', '.join(assets)}: add that to inputs=[...]"
                 raise unwritable("query_invalid", f"{reads}. {cure}")
             if course.has_permit:
@@ -155,7 +155,7 @@ class _TableOutput(EngineOutput):
         return self._place.look(self.course, self.permitted[0])
 
 
-def _undeclared(course: Course, dataset: DatasetForm | None) -> list[str]:
+def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[str]:
     """The governed assets that the node knows in a table, if the step declares none of them."""
     if dataset is None:
         return []
