@@ -1,4 +1,4 @@
-"""The gossip port: small hints to every node of a coalition, forwarded from peer to peer.
+"""Defines the gossip interface, for small hints that peers forward to every node of a coalition, and its rate limits.
 
 A message may be lost, arrive twice or arrive late, so nothing may depend on it. The transport key proves who wrote a
 message. Nothing proves that its content is true.

@@ -1,4 +1,4 @@
-"""The port for guests: a newcomer's command asks the node that invited it, before the newcomer is a member.
+"""Defines the interface by which an invited newcomer (a guest) asks the inviter's node, before it is a member.
 
 The guest's transport key derives from the secret of the invitation. The handshake thus proves the secret, and the
 node keeps only the public key. `libp2p_guests` is the adapter.

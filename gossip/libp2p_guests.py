@@ -1,4 +1,4 @@
-"""The port for guests on libp2p: both ends of a visit, and the member that relays one.
+"""Connects an invited newcomer (a guest) to the inviter over libp2p, directly or through a member, and limits it.
 
 A guest gets no muxer and no place in the swarm, so no protocol of members can reach it. Its requests follow the
 handshake directly, one at a time. libp2p's yamux would also buffer all that a guest sends.

@@ -1,5 +1,6 @@
-"""A libp2p host that offers only the services that a coalition needs.
+"""Builds a libp2p host for members only: listening ports, handshakes, keepalive, limits of connections and streams.
 
+The host offers only the services that a coalition needs.
 libp2p is pinned to 0.8.1, and its defaults are unsafe or lossy for a closed coalition. So this module builds the host
 from its parts, and the host offers only the parts that are named here. Each departure from libp2p's own way says
 which defect it avoids; `tests/gossip/test_libp2p_defects.py` tells when the defect is gone.

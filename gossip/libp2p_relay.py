@@ -1,4 +1,4 @@
-"""Circuits: connections between two peers that cannot dial each other, through a peer that both have reached.
+"""Relays connections (circuits) between two peers that cannot dial each other, through a peer that both have reached.
 
 The relay joins two streams. The ends run the usual handshake inside, so a circuit becomes an ordinary connection of
 the swarm. libp2p's own relay ends other circuits of a peer when one ends: see `tests/gossip/test_libp2p_defects.py`.

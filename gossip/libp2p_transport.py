@@ -1,5 +1,6 @@
-"""The transport port on libp2p: TCP, noise or TLS, yamux, one long-lived stream per ordered pair of nodes.
+"""Keeps each peer connected: dials, retries with backoff, chooses a relay, and notices two nodes with one key.
 
+The transport port on libp2p: TCP, noise or TLS, yamux, one long-lived stream per ordered pair of nodes.
 For every peer one task keeps the stream on which we ask. It dials if there is no connection, and opens the stream.
 When the stream breaks, it begins again after a growing pause. The node with the smaller transport key dials first and
 the other a moment later, so two nodes rarely dial each other at once. If they do, both connections are good.

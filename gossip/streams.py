@@ -1,4 +1,4 @@
-"""Requests and answers over one long-lived byte stream.
+"""Matches requests and answers on one long-lived stream to a peer: timeouts, `busy` refusals, and silent peers.
 
 There is one stream per ordered pair of nodes. Each node asks on the stream that it opened, and answers on the stream
 that the other node opened. This has three advantages:

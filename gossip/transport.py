@@ -1,4 +1,4 @@
-"""The transport port: requests and answers between the nodes of members, as opaque bytes.
+"""Defines the interface for requests between members' nodes, as opaque bytes: peers, their limits, and error codes.
 
 Only `set_peers` decides who may connect. A connection is authorised by the transport key of its other end. The records
 that a peer sends over it are verified elsewhere, by their own signatures.

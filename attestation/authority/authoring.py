@@ -1,4 +1,4 @@
-"""Writes and signs records for an author.
+"""Builds the header and salt of a new record, and signs it with an author's key.
 
 A salt is not random: it is an HMAC over header and body under a secret of the author. If an author writes the same
 content again for the same time, it gets the same record. Repetition is therefore harmless, and a simulation repeats to

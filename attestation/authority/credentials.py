@@ -1,5 +1,6 @@
-"""Credential chains: from the taxonomy to the acting subject. No link grants more than the link above it.
+"""Checks chains of credentials (expiry, delegation, bounds), and whether a launch ticket covers an intent.
 
+A chain leads from the taxonomy to the acting subject. No link grants more than the link above it.
 A chain is read from the subject upwards, and the ask names every link. The root is signed by a key of the organization
 that the epoch names. Every further link is signed by the key of the link above it.
 
@@ -80,6 +81,8 @@ def read_chain(
 
     Returns the chain, or the reason why there is none. A missing credential defers, and the finding names it. A wrong
     credential refuses.
+    Each link must be valid at t, and be delegated within one member without granting more than the link above. The root
+    needs an organization's key of this epoch, and classes that the taxonomy lets it issue.
     """
     links: list[VerifiedRecord[Credential]] = []
     wanted: bytes | None = start
@@ -180,6 +183,8 @@ def ticket_for(
     Returns a finding if a ticket is needed and none covers the intent. Only an `automation` credential may be held by
     the node itself. Every other subject signs a ticket with its own key. A ticket is good for one run, until it
     expires: the run that it names, or else the first run whose intent names the ticket.
+    The ticket must also fit the intent's job and assets, and its purpose and partitions if the ticket names any. A
+    second run under one ticket is refused in `judgement/adverse.py`, not here.
     """
     own = chain.own
     if own.subject_kind == "automation" and key_id(own.key) == intent.header.key:

@@ -1,4 +1,4 @@
-"""The epoch chain: from genesis to now. The members of each epoch agree on the next one.
+"""Verifies the chain of epochs from the genesis: the size of a quorum, who must sign the next epoch, and its commits.
 
 An epoch is the one thing that a quorum decides (docs/spec/epochs.md).
 `verify_genesis` starts a chain, and `verify_successor` adds one
@@ -150,6 +150,9 @@ def verify_successor(
 ) -> EpochState:
     """Verify the successor of an epoch: next number, its predecessor's id, and signed by those who have to.
 
+    With ballots, a quorum of the current members signs and commits it. Without them, all current members sign. New
+    members and members whose keys or namespaces change always sign. A needless signature is an error.
+
     Args:
         commits: the commits that may have chosen it. They are not needed if the current epoch has no ballots.
 
@@ -167,6 +170,9 @@ def verify_successor(
 
 def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
     """Verify an epoch that could follow the current one, whoever has signed it so far.
+
+    Each signature so far must verify under a key of an old or new member, and the author's must be among them. The body
+    must pass `epoch_problem`: valid and unique keys, one writer for each namespace, a high enough quorum.
 
     Raises:
         VerificationError, DecodeError: as `verify_successor`.
@@ -227,6 +233,7 @@ def commits_of(
 
     Equal commits give an equal choice: the first ballot with a quorum, and in it the first members by name. Members
     whose commits need no certificate come first, because earlier releases read only those.
+    A commit counts if its key is the member's key for ballots, or was certified by the member since that was listed.
     """
     directory = KeyDirectory()
     directory.admit_members(current.body.members, current.body.ballot_keys)

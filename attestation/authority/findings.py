@@ -1,4 +1,4 @@
-"""The findings of the judgement's steps: causes with the mode that they force, and needs that would lift them.
+"""Defines `Finding`, a cause to refuse or defer with the needs that would lift it, and joins findings to an outcome.
 
 Spec: docs/spec/causes.md lists every code.
 """

@@ -1,4 +1,4 @@
-"""Keys, and the one function that verifies a signature.
+"""Checks Ed25519 and P-256 keys, signs records, and has the one function that verifies a signature.
 
 OpenSSL and libsodium disagree about crafted Ed25519 keys, and OpenSSL accepts a small-order key under which one
 signature fits every message. The whole network therefore verifies with one function under one written rule:

@@ -1,4 +1,4 @@
-"""From a signed record to a verified one: the only place where `VerifiedRecord` is constructed.
+"""Verifies a record's signature, and that its author's key may sign that kind. Only it makes a `VerifiedRecord`.
 
 A record verifies under a key that its author answers for: one of the organization's own keys (named by an
 epoch), a node's (named by a certificate that the organization signed), or a person's or agent's (named by a

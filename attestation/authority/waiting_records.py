@@ -1,4 +1,4 @@
-"""Records that wait for the record that vouches for their keys.
+"""Keeps received records until the certificate or credential of their key arrives, within limits for each source.
 
 These records are not verified yet, so a source could send anything. Each source therefore has limits of its own, in
 records and in bytes, and cannot use up those of another source.

@@ -1,5 +1,6 @@
-"""Adverse records: records that count against an ask as soon as a voter holds them.
+"""Applies revocations, suspensions, failed checks and other adverse records to an ask, and decides who may revoke.
 
+An adverse record counts against an ask as soon as a voter holds it.
 An adverse record counts only if its author is entitled to it for that subject. So one liar's invented failure
 blocks nobody.
 
@@ -149,6 +150,10 @@ def weigh_adverse(
 ) -> AdverseEffects:
     """Sort out which candidates count, and what they do.
 
+    Revocations, running suspensions and conflicting records *strike* a record, which then no longer counts.
+    Credentials, tickets, observations and evidence under a struck authority are struck, too. An entitled report refuses
+    a version or the intent. Earlier work whose authority or input fell is only *marked*.
+
     Args:
         candidates: adverse records, rivals and successors that the voter holds, and what takes them back.
         known: further records by id (authorities that the ask need not name).
@@ -217,6 +222,7 @@ def _withdrawn_reports(
     These reports have no effect and no vote names them. Anyone who judges again needs neither the reports nor the
     records that took them back. A report that the ask itself names is different: it is struck, and the vote names the
     record that took it back.
+    The organization, the signing key or a key above it may take a record back. A suspension counts until its end.
     """
     about: dict[bytes, list[AnyRecord]] = {}
     for record in whole.values():
@@ -284,6 +290,8 @@ def _apply_to_subjects(
 
     A revocation or suspension strikes its subject. A report strikes an observation, marks a version whose input was
     found wrong, and otherwise refuses its subject. Returns whether the adverse record had an effect.
+    The subject's organization, its signing key and the keys above may revoke it, or suspend it until after t. Its
+    member, a version's owners and policy's observers may report: persons and agents only within their credential.
     """
     hit = False
     for subject in record.header.subject:
@@ -345,7 +353,10 @@ def _mark_intents(
     effects: _Effects,
     t: int | None,
 ) -> bool:
-    """Mark the intents whose authority this record takes back. Returns whether an intent was newly marked."""
+    """Mark the intents whose authority this record takes back. Returns whether an intent was newly marked.
+
+    A revocation counts, or a suspension that runs at t, by the authority's organization, signer, or a key above that.
+    """
     subjects = frozenset(record.header.subject)
     hit = {
         intent
@@ -393,7 +404,10 @@ def _replace(
     effects: _Effects,
     t: int | None,
 ) -> bool:
-    """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck."""
+    """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck.
+
+    Only the verified, direct successor of a voucher's epoch counts. It must have begun at t, unless t is None.
+    """
     ended = [
         voucher.id
         for voucher in vouchers
@@ -411,6 +425,7 @@ def _refuse_second_run(
     """Refuse an intent if another run used its launch ticket, which is for one run.
 
     Returns whether a finding was added. One finding per intent is enough.
+    This applies only if the ticket names no run, and both intents are of one member.
     """
     ticket = relied.get(ticket_named(intent) or b"")
     earlier = effects.against.get(intent.id, ())
@@ -458,6 +473,7 @@ def takes_back(
     """Whether a record revokes another record that it names, or suspends it at t, and is entitled to it.
 
     The organization itself is entitled, the key that signed the target, and every key above it in its chain.
+    Any node of the member may take back a voucher or an offer. Nobody can take back votes, permits or versions.
 
     Args:
         everything: records by id, among them the target's chain.

@@ -1,5 +1,6 @@
-"""Approvals: a person's own signature under one intent, bound to what was shown.
+"""Decides which approvals count for an intent, and why one does not: expired, out of bounds, or a self-approval.
 
+An approval is a person's own signature under one intent, bound to what was shown.
 An approval counts if all of these are true:
 
 - The approver's credential allows it.
@@ -35,7 +36,11 @@ def approvals_for(
     taxonomy: Taxonomy,
     t: int,
 ) -> tuple[frozenset[str], tuple[Finding, ...]]:
-    """The authority classes whose holders approved an intent, and notes on approvals that do not count."""
+    """The authority classes whose holders approved an intent, and notes on approvals that do not count.
+
+    An approval must name this intent, have shown its body, and not have expired. Its signer needs a chain that is valid
+    at t, may `approve` every asset in this realm and purpose, and shares no subject or key with the requester's.
+    """
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
     for record in only(Observation, map(relied.get, sorted(relied))):
@@ -60,7 +65,11 @@ def _approver(
     taxonomy: Taxonomy,
     t: int,
 ) -> Chain | str:
-    """The chain of an approval that counts, or the reason why it does not."""
+    """The chain of an approval that counts, or the reason why it does not.
+
+    The chain must be valid at t, may not share a subject or key with the requester's, and must allow `approve` for
+    every asset of the intent, in its realm and for its purpose.
+    """
     if record.header.outcome != "approved" or record.role != "subject" or record.authority is None:
         return "not_an_approval"
     if intent.id not in record.header.subject:
@@ -85,6 +94,7 @@ def approving_chain(
     """The chain under which a credential's holder may approve an intent at t, or why an approval would not count.
 
     A finding comes from `read_chain`, or says that a bound of the credential would be exceeded. A text is `OWN_INTENT`.
+    That text means that the two chains share a subject or a key, also among their delegators.
     """
     chain = read_chain(credential, relied, epoch, taxonomy, t)
     if isinstance(chain, Finding):

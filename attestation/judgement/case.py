@@ -1,4 +1,4 @@
-"""A case: one ask with all records that its judgement may use.
+"""Defines the input and result of `judge`: an ask with its records (`Case`), the policies in force, and `Judgement`.
 
 A case is complete, and the judgement uses nothing else. Two peers that hold the same case reach the same judgement to
 the byte (law 3).

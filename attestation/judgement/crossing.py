@@ -1,5 +1,6 @@
-"""Crossings: data that an output is made from, and that only another coalition of its writer has records of.
+"""Judges inputs from another coalition (crossings): the tier and owners that rules see, and missing vouchers.
 
+Only another coalition of the output's writer has records of such data.
 A crossing is the writer's own word, so it can only add to what voters demand: owners, classes and restrictions. Rules
 see it with tier 0 and weight 0, unless the writer is the only member, or a recognised coalition vouches for it.
 
@@ -92,7 +93,11 @@ class Vouchers:
 
 
 def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
-    """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name."""
+    """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
+
+    A recognised coalition's voucher, held or foreseen by a dry run, gives its weight and at most the recognised tier.
+    Otherwise both are 0, except in a coalition of one. Only a named crossing gains the writer as an owner.
+    """
     governance, sources = case.governance, list[CrossingSource]()
     for crossing in group.crossings:
         rules = governance.rules_for(crossing.asset) if crossing.asset else []

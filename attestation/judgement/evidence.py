@@ -1,4 +1,4 @@
-"""Appraisal of evidence: from an attestation to a trust tier that every peer derives for itself.
+"""Derives a step's trust tier and freshness from its attestation, reference values and challenges, on every peer.
 
 The roles are those of RFC 9334. Each check gives a line with the highest tier that it allows, and the lowest of these
 is the tier. The verifiers in `evidence/` check the bytes of a device. The checks here need the records of a coalition.
@@ -122,6 +122,8 @@ def appraise(
 
     Without evidence the context is self-asserted, tier 0. If evidence is bound to another intent, key or context, the
     ask is refused: the evidence was spliced in.
+    Software alone reaches tier 1, or 0 if the epoch has publishers and none recognises the code. From the third edition
+    on, the first device's evidence can reach more. The highest tier wins, and then fresh evidence.
     """
     held, results = _AskRecords(relied, epoch, t, intent.member, edition), list[EvidenceResult]()
     is_third = edition >= Edition.THIRD
@@ -165,7 +167,10 @@ def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool
 
 
 def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> EvidenceResult:
-    """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any."""
+    """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any.
+
+    One unexpired record, under a current key of a publisher, must name both code and packages. Else the tier is 0.
+    """
 
     def result(executables: int, check: Check, tier: int, text: str) -> EvidenceResult:
         return EvidenceResult(tier, executables, lines=(CheckLine(check, tier, text),))
@@ -205,7 +210,11 @@ def _device_verdict(kind: Hardware, blob: bytes, context: VerifierContext) -> tu
 def _with_device(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _AskRecords
 ) -> EvidenceResult:
-    """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does."""
+    """Add the checks of a device. The lowest tier counts; if several publishers name the platform, the mildest does.
+
+    Unsound evidence has tier 0. More than tier 1 needs a recognised platform, a valid context key, and any image that
+    the publisher demands. A TPM must also have unwrapped the challenges of f+1 other members.
+    """
     references = [record for record in held.references() if record.body.type == kind]
     roots = frozenset(root for record in references for root in record.body.roots)
     context = VerifierContext(held.t, evidence.binding, held.endorsements(kind), roots, held.edition)

@@ -76,7 +76,12 @@ class InheritedClasses:
 def follow(
     case: Case, group: ItemClass, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]
 ) -> InheritedClasses:
-    """The classes that follow into an output, and those that its own definition adds. None before the third edition."""
+    """The classes that follow into an output, and those that its own definition adds. None before the third edition.
+
+    Columns inherit by name in any letter case, and from the sources in their notes. An input passes on nothing if all
+    its owners have released this output. A declared column loses a class if each policy that may have given it lists
+    it.
+    """
     governance = case.governance
     if governance.edition < Edition.THIRD:
         return InheritedClasses()
@@ -132,6 +137,8 @@ def _declared_labels(
     """The labels that each declared column inherits, by its name or its sources, and those that the intent states.
 
     A column that a policy lists loses an inherited label if every policy that may have given the label lists it.
+    From the fourth edition on, a name also matches without a join's suffix, and by wildcards. From the fifth on, a
+    column escapes the asset's own `column_classes` if all policies that have some call it plain there.
     """
     own_listing = listing(governance, group.asset)
     if not (carried or stated or own_listing):
@@ -194,6 +201,9 @@ def inherited(
     own: Mapping[Label, set[bytes]] | None = None,
 ) -> ColumnsByLabel:
     """The classes of the columns that the inputs have.
+
+    A version has the classes of its state, and those that the policies now give its asset. They are limited to its
+    permitted columns, or else its recorded ones, if any are known. A parent passes on no class that it withholds.
 
     Args:
         own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
@@ -382,6 +392,8 @@ def packed(
     """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
 
     Beyond `share` bytes, origins are left out. The entries are still too many if a state cannot hold all classes.
+    If they then exceed a state's own limit, a digest replaces long lists of columns that a policy has. At last, the
+    largest classes are given to every column.
     """
     left = {label: keys for label, keys in classed.items() if keys}
     entries = _entries(left, {})

@@ -1,5 +1,6 @@
-"""The judgement of an ask: a pure function of epoch, ask, evidence and the adverse records held.
+"""Judges an ask for one member's vote: runs all checks and policies to execute, restrict, defer or refuse.
 
+The judgement is a pure function of epoch, ask, evidence and the adverse records held.
 An ask is judged once on its own and, if adverse records count, a second time with them. The vote is the meet of both
 judgements: it allows only what both allow. The invariants of the protocol come first, and no policy can switch them
 off. The epoch's policies (`bundles`) and the rules of the owners follow. All outcomes are combined by the meet.
@@ -195,7 +196,11 @@ def _judge_once(case: Case, adverse: AdverseEffects) -> tuple[ClassWorking, ...]
 
 
 def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
-    """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count."""
+    """Check the ask, credential chain, requester, evidence and approvals. Records `struck` as invalid do not count.
+
+    The requester needs a launch ticket, unless it is automation under the node's own key. A missing ticket or
+    credential defers; a wrong one refuses. The ask is also deferred if struck records gave it a tier or a voucher.
+    """
     governance, intent, t = case.governance, case.intent, case.ask.body.t
     struck = adverse.struck
     records = {**case.relied, **adverse.added}
@@ -535,6 +540,8 @@ def _read_inputs(facts: _CaseFacts, group: ItemClass) -> tuple[list[Input], list
 
     One judgement covers all items of a class. So if one item has inputs of its own, every item must have some, with
     the same set of governance states.
+    An input is unusable if it is struck, lacks records, was not promoted, or has no sound permit that it kept to. One
+    with a failed check, or with unbound content that this member may not read, is returned, but with a refusal.
     """
     inputs_by_item = [output.inputs for output in group.items if output.inputs]
     input_ids = set(group.inputs).union(*inputs_by_item)
@@ -594,7 +601,11 @@ def _content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterato
 
 
 def _weight(facts: _CaseFacts, inputs: list[Input]) -> tuple[int, tuple[Support, ...]]:
-    """How well authority, evidence and other members back the intent (its weight), and each contribution."""
+    """How well authority, evidence and other members back the intent (its weight), and each contribution.
+
+    The heaviest authority class, a continued credential, the tier and each other member with a passed check on the
+    intent or an input combine as 1 - (1-a)(1-b)..., in parts per million.
+    """
     if facts.chain is None:
         return 0, ()
     subjects = frozenset({facts.case.intent.id, *(source.actuation.id for source in inputs)})

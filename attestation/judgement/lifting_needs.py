@@ -1,4 +1,4 @@
-"""Explain an ask: its judgement, and the needs that would lift a deferral.
+"""Judges an ask, and finds the smallest sets of needs, such as approvals, that would let a deferred step go on.
 
 A lift is a minimal set of needs. If all of them are met, every deferred class of the intent is permitted. Each lift is
 confirmed by judging the case again as if its needs were met. The texts of the rules are not interpreted.

@@ -1,4 +1,4 @@
-"""Inputs: versions that were made before, with their permits and their governance states.
+"""Checks an input against its permit and start, gives its governance state, and refuses inputs of another preview.
 
 An input counts if its actuation was promoted exactly as its permit allowed, and the certificate of the permit is
 valid. The governance state then comes from the voters, not from the writer. By induction no ancestor needs to be read
@@ -100,6 +100,7 @@ def read_input(
 
     If a record is missing, the input is deferred, and the finding names the record. If the input contradicts its own
     permit, it is refused.
+    It is also refused if its permit lacks valid votes, or was given too long after the next epoch was drafted.
     """
     relied = certificates.held
     actuation = relied.get(actuation_id)
@@ -136,6 +137,9 @@ def actuation_problem(
     certificate_problem: CertificateProblem = permit_problem,
 ) -> Finding | None:
     """Why an actuation is not what a sound permit allowed, or None.
+
+    The work must have started before the permit expired, within the intent's attempts. The version must fill a
+    permitted slot, with allowed columns and inputs, the claim's state, and the signature of an attested context.
 
     Args:
         certificate_problem: `permit_problem`, or a function that asks more, or remembers its answers.
@@ -193,7 +197,11 @@ def _is_of_parent(
 def _content_problem(
     actuation: VerifiedRecord[Actuation], permitted: PermittedItem, held: Mapping[bytes, AnyRecord]
 ) -> Finding | None:
-    """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None."""
+    """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None.
+
+    An input that the intent does not list must be a promoted version of a parent class, under the same permit. A
+    signature is needed only if the claim names a context key.
+    """
     body, group, claim = actuation.body, permitted.group, permitted.claim
     if beyond := permitted.columns_beyond(body.content.columns):
         return refuse("column_not_permitted", asset=body.asset, column=beyond[0])

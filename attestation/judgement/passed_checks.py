@@ -1,4 +1,4 @@
-"""Which checks the inputs of an intent have passed: a fact that rules can demand.
+"""Finds the asset checks that an intent's inputs have passed, which rules read as `context.input_checks`.
 
 Spec: docs/spec/weighting.md section 3.
 """
@@ -27,6 +27,7 @@ def checks_passed(
 
     If several versions of an asset are read, such as partitions, a check is listed only if each version passed it. The
     same applies if several members write an asset of the same path.
+    Only the version's writer, its owners and policy's observers count: persons and agents within their credential.
 
     Args:
         heard: relied records whose authors sign with keys in force.

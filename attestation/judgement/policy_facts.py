@@ -1,4 +1,4 @@
-"""The facts about a class of items that rules can use, and the outcomes of the rules.
+"""Fills in the facts that Cedar rules read about a class of items, and evaluates each policy and each owner's rules.
 
 Each bundle of the epoch classes the asset and its columns by its own table. An owner's rules see the same facts as the
 first bundle that classes the asset. The outcomes are combined by the meet (law 6).
@@ -63,7 +63,11 @@ class BundleRequest:
 
 
 def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault:
-    """Evaluate every bundle of the epoch, and the rules of every owner of an input."""
+    """Evaluate every bundle of the epoch, and the rules of every owner of an input.
+
+    Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
+    evaluation fails, the result is one fault, and the voter abstains.
+    """
     workings: list[BundleWorking] = []
     bundles = request.case.governance.bundles
     for bundle in bundles:

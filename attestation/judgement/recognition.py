@@ -1,4 +1,4 @@
-"""Recognition: the vouchers that count in a coalition, and the state that a recognised coalition's data have in it.
+"""Decides which vouchers of a recognised coalition count, and translates its classes and owners into this one's.
 
 Spec: docs/spec/recognition.md sections 3 and 4.
 """
@@ -121,7 +121,11 @@ def vouchings(
     find: Callable[[bytes], AnyRecord | None],
     governance: Governance,
 ) -> list[VouchedOrigins]:
-    """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch."""
+    """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch.
+
+    A voucher counts if, at the permit's time, it had not expired, its coalition was recognised, and a quorum there had
+    signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
+    """
     ask, intent = find(permit.ask), find(permit.intent)
     if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
         return []

@@ -1,4 +1,4 @@
-"""The right to report: which authors may report a problem with which record.
+"""Decides whose failed check, dispute or quarantine counts against a version or another record.
 
 A report is an adverse record with an outcome: a failed check, a dispute, a quarantine. A report by an organization or
 its node counts as the organization's word. A person or an agent can report only within its credential. If its authority

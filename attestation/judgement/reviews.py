@@ -1,4 +1,4 @@
-"""The authors and reviewers of an asset's code, from the statements that an ask relies on.
+"""Decides which code reviews and statements of authorship in an ask count, and whether the code is an agent's.
 
 A requester can leave statements out, and an agent need not sign. So code counts as an agent's unless a person of the
 writer has signed as its author, and each review names the authors that its signer knew.
@@ -96,7 +96,11 @@ def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[Si
 def count_statements(
     signed: Iterable[SignedStatement], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
 ) -> CountedStatements:
-    """The statements that count for one class of an intent. The caller checks that evidence has its source."""
+    """The statements that count for one class of an intent. The caller checks that evidence has its source.
+
+    A review does not count if its signer's chain has an agent, or shares a subject or key with the requester's or an
+    author's. Nor does it if a statement of the signer's own organization names someone in that chain as an author.
+    """
     names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
     about = [
         statement

@@ -1,4 +1,4 @@
-"""From votes to a decision: a permit, a refusal, or a deferral.
+"""Counts votes into a permit, a refusal or a deferral, and verifies that votes justify a given permit or refusal.
 
 - A permit is a claim with a quorum of votes that each support all of it.
 - A refusal is a quorum of votes that each refuse every class.
@@ -161,6 +161,7 @@ def tally(
 
     A quorum that refuses every class (group of outputs) is a refusal. Otherwise the result permits the most that one
     quorum supports, together with the owners who must consent. If that is nothing, the ask is undecided.
+    One valid vote counts for each member and key. Supporters of a class must agree on the output's governance state.
 
     Args:
         discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
@@ -223,6 +224,7 @@ def could_be_more(
 
     Without this check the first quorum would decide. One liar that answers quickly could then narrow a claim that all
     others would have permitted in full.
+    Better means, in this order: more items, higher modes, more columns, fewer obligations, a later end.
     """
     counted = countable(votes, ask, intent, epoch)
     outstanding = len(silent - discounted)
@@ -260,6 +262,8 @@ def _best_claim(
     discounted: frozenset[str] = frozenset(),
 ) -> PermittedByQuorum | None:
     """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
+
+    A class is claimed only if all supporters permit it with the same state, and include the owners who must consent.
 
     Args:
         quorum: how many of these votes are needed.
@@ -381,7 +385,10 @@ def _rank(permitted: PermittedByQuorum) -> _Rank:
 def _causes_and_needs(
     votes: tuple[VoteRecord, ...], epoch: EpochState, discounted: frozenset[str]
 ) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
-    """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted."""
+    """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted.
+
+    Members that voted twice (`discounted`) are named only if the other voters are fewer than a quorum.
+    """
     judgements = [judgement for vote in votes for judgement in vote.body.judgements]
     causes = [cause for judgement in judgements for cause in judgement.outcome.causes]
     needs = [need for judgement in judgements for need in judgement.outcome.needs]
@@ -440,6 +447,8 @@ def permit_problem(
     """Why a permit's votes do not justify it, or None (docs/spec/decision.md section 5.4).
 
     Each vote must support every claim and last as long as the permit. A quorum and all live owners must have voted.
+    A vote supports a claim with the same state that allows no more, and has all its obligations and live owners. It
+    must be for this ask and epoch, by an accepted engine, under a member's key that was in force at the ask's time.
     """
     body = permit.body
     if body.intent != intent.id or permit.member != intent.member:
@@ -511,7 +520,10 @@ def refusal_problem(
     records: Mapping[bytes, AnyRecord],
     epoch: EpochState,
 ) -> Finding | None:
-    """Why a refusal's votes do not justify it, or None. It needs a quorum, and each vote must refuse every class."""
+    """Why a refusal's votes do not justify it, or None. It needs a quorum, and each vote must refuse every class.
+
+    Votes must be for this ask and epoch, by an accepted engine, under members' keys in force at the ask's time.
+    """
     body = refusal.body
     if body.intent != intent.id or body.scope != epoch.coalition or body.epoch != epoch.id:
         return refuse("refusal_foreign", id=short(refusal.id))

@@ -1,4 +1,4 @@
-"""Evidential weighting: integers in parts per million, deterministic, explained.
+"""Computes an intent's weight, which `weight_min` and rules compare, in parts per million and with its contributions.
 
 Independent supports combine as a noisy-or: w = 1 - (1-a)(1-b)..., floored at each step over a sorted list, so
 that every peer reaches the same integer. An intent weighs what its authority class weighs; continuity of the
@@ -55,6 +55,9 @@ def weigh(
     observation_weight: int,
 ) -> tuple[int, tuple[Support, ...]]:
     """The weight of an intent and its working.
+
+    Supports combine as 1 - (1-a)(1-b)..., in parts per million. They are the heaviest authority class, an earlier
+    credential of the subject that this one continues, the tier, and once each member with a passed check on a subject.
 
     Args:
         heard: the relied records that count as corroboration: by other members, under keys in force at t.

@@ -1,4 +1,4 @@
-"""The annotations of a rule: its name, and what it does to the outcome when it is satisfied.
+"""Parses and checks a rule's `@id`, and its effect on the outcome: `@mode`, `@reason`, `@needs` and `@obliges`.
 
 Spec: docs/spec/policy.md section 4.
 """

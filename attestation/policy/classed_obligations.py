@@ -1,4 +1,6 @@
-"""Give an obligation about values the columns of its class, so that a record says which columns were changed.
+"""Names the columns that a mask or row filter applies to: those of its `class=`, and copies of masked columns.
+
+A record then says which columns were changed.
 
 Spec: docs/spec/policy.md section 6.6.
 """

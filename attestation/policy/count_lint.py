@@ -1,4 +1,4 @@
-"""The obligations of rules: which assets they are for, and which of them count something else than was meant.
+"""Lints `min_group_rows` and `min_count`, guessing columns of counts and persons. Finds each obligation's assets.
 
 `min_group_rows` counts the rows of a table, unless `distinct` names the persons. One person can have many rows.
 In a table of counts, a row can stand for one person or for thousands.

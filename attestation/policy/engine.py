@@ -1,4 +1,4 @@
-"""The evaluation of one bundle's rules for one class of items: from facts to an outcome.
+"""Evaluates one policy's Cedar rules on the facts of one class of items: mode, withheld columns, obligations, causes.
 
 The Cedar engine says which rules are satisfied. This module computes the outcome from them, as the meet of what each
 rule allows (law 6). Nothing is admitted without a satisfied `permit`. An error of the engine is a fault, on which a

@@ -1,4 +1,4 @@
-"""Finds errors and doubtful rules in a policy text, with their places and suggested corrections.
+"""Runs `comity policy lint` on Cedar rules: errors, unknown names and rules without effect, with places and hints.
 
 For errors `compile_rules` refuses the text. Warnings are about rules that compile, but probably do not do what their
 author expects: no request can satisfy them, or they use a name that nobody has published.

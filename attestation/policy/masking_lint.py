@@ -1,4 +1,4 @@
-"""The lint of obligations about values: those that no step can meet, and pseudonyms that hide nothing.
+"""Lints masks, pseudonyms and row filters in rules: those that no step can meet, and pseudonyms that can be guessed.
 
 Spec: docs/spec/policy.md section 7.
 """

@@ -1,4 +1,4 @@
-"""Protects the Cedar engine from policy texts that could crash it.
+"""Keeps Cedar from crashing: limits a policy text's size, nesting and characters, and runs Cedar on a deep stack.
 
 Cedar's parser recurses on the native stack. A few kilobytes of nested brackets end the process, and the depth that is
 too much depends on the thread that parses. There are therefore two safeguards for every text:

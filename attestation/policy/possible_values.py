@@ -1,4 +1,4 @@
-"""Domains: the possible values of an attribute under some conditions on it.
+"""Narrows the possible values of an attribute (its domain) under conditions, for the lint's `satisfiability.py`.
 
 The methods of each kind of domain return a narrower domain, or None if no value is left. A domain may keep too many
 values, but never too few. So if a rule is called unsatisfiable, no request satisfies it.

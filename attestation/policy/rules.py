@@ -1,4 +1,4 @@
-"""Compiles the text of a bundle into rules for the engine, or finds the problems of the text and their places.
+"""Compiles a policy's Cedar text or locates its errors, and finds rules that are too new for a coalition's edition.
 
 A rule is a Cedar policy with annotations. This module checks the whole text once, against a vocabulary that belongs to
 the engine, so that evaluation meets no unknown attribute, type or operator.

@@ -1,4 +1,4 @@
-"""Decides whether any request can satisfy a condition.
+"""Decides whether a rule's condition can never hold, or always holds, as the lint's `never_satisfied` needs.
 
 The walk through a condition keeps the possible values of every attribute. If an attribute has no possible value left,
 no request satisfies the condition. The walk may call an unsatisfiable condition satisfiable, but never the other way

@@ -1,4 +1,4 @@
-"""Finds the place in the text for each part of a rule's conditions.
+"""Walks the expressions in a rule's conditions, and finds the place of each in the text, for the lint's warnings.
 
 Cedar's JSON policy format has no places. But it keeps every literal, and it keeps the order. The n-th literal or
 attribute in the JSON is therefore the n-th in the text.

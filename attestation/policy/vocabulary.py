@@ -1,4 +1,4 @@
-"""The vocabulary of rules: the values that each attribute can hold, and the published names.
+"""Lists the values that each attribute of a rule can hold, and the published names. Suggests one for a misspelt name.
 
 Spec: docs/spec/policy.md section 3.
 """

@@ -1,4 +1,4 @@
-"""Bodies of the accountability records.
+"""Bodies of the accountability records: checkpoints, cosignatures, proofs of misbehaviour, and erasures.
 
 Spec: docs/spec/accountability.md.
 """

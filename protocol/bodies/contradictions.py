@@ -1,4 +1,4 @@
-"""Contradictions: records that an author may sign only once, and the proof that it signed two of them.
+"""Detects two votes, asks or versions of which an author may sign only one, and builds the proof of misbehaviour.
 
 The proof holds both records, whole. Its reader verifies both, and so need not trust the member that presents the
 proof.

@@ -1,5 +1,6 @@
-"""The records in which a node states a change of control. Each is an `observation` that only its own log holds.
+"""Names the records in which a node states a change of control: a new log, lost records, audit mode, or pruning.
 
+Each is an `observation` that only the node's own log holds.
 The subject of such a record stands for its claim. So its header alone shows a reader that the record matters.
 
 Spec: docs/spec/logs.md section 5.

@@ -1,4 +1,6 @@
-"""The media type of a table in an engine. It names the dialect of the digest, and who has kept to the permit.
+"""Says whether Comity applied the permit to a database table or only checked it: in its media type, and in words.
+
+The media type of a table in an engine also names the dialect of the digest.
 
 Spec: docs/spec/table.md section 6.
 """

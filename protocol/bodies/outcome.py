@@ -1,4 +1,4 @@
-"""The lattice of outcomes: mode x extent x obligations.
+"""Defines outcomes (execute, restrict, defer, refuse), and combines their modes, extents and obligations as a lattice.
 
 An outcome says how far one class of items may go. Outcomes combine by the meet: the lower mode, the common
 extent, all obligations of both. The meet is commutative, associative and idempotent, so the order in which

@@ -1,4 +1,4 @@
-"""Statements about code: who wrote it, and who has reviewed it.
+"""Defines the statements of who wrote and who reviewed code, and the digest of the code that they name.
 
 The *source* of an asset is the code that makes it, as a checkout has it. A statement is an observation whose subjects
 are the digests of sources. It holds for the assets of a pattern, and always has an end.

@@ -1,4 +1,4 @@
-"""The classes that the columns of a version carry, in the form that a header has room for.
+"""Matches column names to classes, across letter case, wildcards and suffixes of joins, by keys that fit a header.
 
 A state names columns by short keys, because a name can be longer than the whole header. The rules by which classes pass
 from inputs to outputs are in attestation/judgement/inherited_classes.py.

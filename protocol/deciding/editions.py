@@ -1,4 +1,4 @@
-"""The editions of the rules of judging, and how large the records of each may be.
+"""Lists the editions of the rules of judging, with the sizes and features that each allows, and picks an epoch's.
 
 An epoch names the engines that it accepts, and each engine judges by one edition. All members have to read every
 record, so a record may be as large as the oldest accepted edition allows. The forms and limits.py have the bounds of

@@ -1,4 +1,4 @@
-"""The bytes on which a context and the verifiers of its evidence agree.
+"""Defines the bytes that a step and its verifiers share: a device's quote, its binding to an intent, a signed output.
 
 Spec: docs/spec/evidence.md.
 """

@@ -1,4 +1,4 @@
-"""The ways in which work can serve its intent, from the least harmful, and the realm that each way writes to.
+"""Orders the ways of work from the least harmful (`dry_run`, `sampled`, `isolated`, `staged`), and names their realms.
 
 Data that is made in a realm other than production never reaches production (docs/spec/lineage.md section 2). This rule
 alone enforces the less harmful ways.

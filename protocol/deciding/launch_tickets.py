@@ -1,4 +1,4 @@
-"""The launch tickets of intents. A ticket that names no run is good for one run only.
+"""Reads the launch tickets of intents and runs, and detects a second run under a ticket that names no run.
 
 Spec: docs/spec/credentials.md section 6.
 """

@@ -1,5 +1,6 @@
-"""The records that an ask relies on: those that it names, its vouchers' epochs, and the lineage of its inputs.
+"""Collects the records that an ask relies on, and all records that a record depends on, as a bundle needs them.
 
+An ask relies on the records that it names, its vouchers' epochs, and the lineage of its inputs.
 The lineage of an input holds the records that check it: its actuation and start, the permit with its votes, the
 permit's intent, and the actuations that the same work made the input from.
 

@@ -1,4 +1,4 @@
-"""The replaced columns in the lineage of a table, and whether their pseudonyms join.
+"""Tracks masked columns through a table's lineage, and words the error for pseudonyms of keys that never join.
 
 `node/intents/work/masking_lineage.py` reads them from records.
 

@@ -1,4 +1,4 @@
-"""The state of a coalition: a set of verified records, and the facts that follow from the set alone.
+"""Indexes a coalition's verified governance records in memory (`State`), and finds adverse ones, rivals, successors.
 
 Law 5: state is a function of the set. Adding is commutative and idempotent, nothing is ever overwritten, and
 no query depends on the order of arrival.

@@ -1,4 +1,4 @@
-"""The obligations that replace values, or that leave out rows by a list or a flag.
+"""Parses, combines and words the obligations that mask values, or that leave out rows by a list or a flag.
 
 Voters, lint and the bridge read them in the same way. `steps/permits/masking.py` meets them.
 

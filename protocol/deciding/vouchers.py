@@ -1,4 +1,4 @@
-"""Vouchers: the word of a recognised coalition's quorum on data that cross from it into a coalition above.
+"""Defines vouchers, which a recognised coalition's quorum signs for data that cross from it into a coalition above.
 
 A member of both coalitions, the carrier, collects the signatures below and publishes them above. The records of the
 recognised coalition travel as bytes inside of the carrier's records, so each store holds records of one coalition.

@@ -1,4 +1,4 @@
-"""A bundle: records in one encoding, which a stranger can verify offline.
+"""Encodes and decodes a bundle: a file of records that a stranger can verify offline.
 
 A bundle names its targets. It is complete if it holds everything that the targets depend on, and it claims nothing
 about any other event. Records are in the order of their ids, epochs in the order of the chain. Every byte of a bundle

@@ -1,4 +1,7 @@
-"""Pooled figures as a table for people. It shows all that the answers hold, so an officer can judge an answer."""
+"""Rounds and labels pooled figures as a table for people, with notes on withheld figures and missing sites.
+
+The table shows all that the answers hold, so an officer can judge an answer.
+"""
 
 from __future__ import annotations
 

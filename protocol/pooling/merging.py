@@ -1,4 +1,6 @@
-"""Pools the answers of sites. All arithmetic is in fractions, so every machine gets the same bytes.
+"""Pools the answers of sites into counts, sums, means, variances and bounds of medians.
+
+All arithmetic is in fractions, so every machine gets the same bytes.
 
 Spec: docs/spec/pooling.md.
 """

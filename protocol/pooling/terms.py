@@ -1,4 +1,4 @@
-"""The terms on which members may ask about a table that several sites have. A policy holds them."""
+"""Defines a policy's terms for pooled queries on a table at several sites: keys, measures, `least_group`, askers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The envelope: the signed bytes of a record, with their signatures.
+"""Encodes and decodes a record's envelope (signed header, signatures and body), and computes the record's id.
 
 A record has two parts. The *header* is signed: it names the author, the kind, the coalition and the digest of the
 body. The *body* travels beside the header. It can be sealed or erased, and the signature, the id and every proof

@@ -1,5 +1,6 @@
-"""Names and digests, checked where they enter.
+"""Defines valid digests and names of members, people, assets and classes, and matches asset patterns (`*`, `**`).
 
+Names and digests are checked where they enter.
 Names are SPIFFE ids (https://github.com/spiffe/spiffe, SPIFFE-ID section 2) with opaque people. A member is
 named by its trust domain; everything that it owns begins with that name. All names are ASCII in lower case,
 so that no two spellings look alike.

@@ -1,4 +1,4 @@
-"""Names as people write them, and as records hold them.
+"""Escapes special characters in names of assets and columns for records, restores them, and completes typed patterns.
 
 Records name assets in ASCII, so that no two names look alike, and columns without invisible characters. Any other
 character is escaped, and `assets_as_written` and `column_as_written` restore it. Every name that a record can hold
