@@ -35,7 +35,7 @@ class _Evidence(msgspec.Struct, frozen=True):
     vcek: str = ""
 
 
-def _shallow(text: bytes) -> bytes:
+def _require_shallow_json(text: bytes) -> bytes:
     if text.count(b"[") + text.count(b"{") > _BRACKETS_MAX:
         raise ValueError("too many brackets")
     return text
@@ -47,7 +47,7 @@ def _base64(text: str) -> bytes:
 
 def _attestation_key(runtime: bytes) -> RsaKey:
     try:
-        keys = msgspec.json.decode(_shallow(runtime))["keys"]
+        keys = msgspec.json.decode(_require_shallow_json(runtime))["keys"]
         (key,) = (entry for entry in keys if entry["kid"] == "HCLAkPub")
         return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
@@ -57,7 +57,9 @@ def _attestation_key(runtime: bytes) -> RsaKey:
 def snp_report(evidence: bytes) -> bytes:
     """The SEV-SNP report in Azure's evidence, unverified; empty if there is none."""
     with suppress(msgspec.DecodeError, ValueError):
-        return _base64(msgspec.json.decode(_shallow(evidence), type=_Evidence).hcl_report)[32 : 32 + 1184]
+        return _base64(msgspec.json.decode(_require_shallow_json(evidence), type=_Evidence).hcl_report)[
+            32 : 32 + 1184
+        ]
     return b""
 
 
@@ -76,7 +78,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
 
 def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     try:
-        evidence = msgspec.json.decode(_shallow(quoted.report), type=_Evidence)
+        evidence = msgspec.json.decode(_require_shallow_json(quoted.report), type=_Evidence)
         hcl, vcek = Cursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)
         quote = evidence.tpm_quote
         message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))

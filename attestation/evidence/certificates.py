@@ -134,7 +134,7 @@ def _seconds(time: byte_readers.Item) -> int:
     return int(datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp())
 
 
-def _key(info: bytes) -> Key:
+def _parse_public_key(info: bytes) -> Key:
     algorithm, bits = items(info, SEQUENCE, BITS)
     name, *parameters = items(algorithm.body)
     if dotted(name.body) in (_RSA, _PSS):
@@ -160,7 +160,7 @@ def _signed(der: bytes) -> Certificate | RevocationList:
     if len(extensions) != len(pairs):
         raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
     first, last = map(_seconds, items(validity.body))
-    number, key, digest = int.from_bytes(serial.body), _key(info.body), sha256(info.whole)
+    number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.whole)
     return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)
 
 

@@ -60,7 +60,9 @@ class _Identity(_Json, frozen=True):
     tcb_levels: tuple[_Level, ...] = ()
 
     def describes(self, signer: bytes, flags: bytes) -> bool:
-        return self.mrsigner.lower() == signer.hex() and _fits(flags, self.attributes_mask, self.attributes)
+        return self.mrsigner.lower() == signer.hex() and _equals_under_mask(
+            flags, self.attributes_mask, self.attributes
+        )
 
 
 class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
@@ -131,7 +133,7 @@ def judge(
                 signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
     fitting = [stated for stated in statements if stated.content.platform() == wanted]
-    if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
+    if info := _newest_signed_statement(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
         _check_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
@@ -142,15 +144,17 @@ def judge(
         if start:
             _check_level("The TDX module", module, [0, body[0]], walk, verdict)
     fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
-    if identity := _newest(fitting, signers, walk, "identity of the quoting enclave", verdict):
+    if identity := _newest_signed_statement(
+        fitting, signers, walk, "identity of the quoting enclave", verdict
+    ):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
-        selected = _fits(qe[16:20], identity.miscselect_mask, identity.miscselect)
+        selected = _equals_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
             raise UnsoundError("firmware", "The quoting enclave is not the one that Intel describes.")
         _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
 
 
-def _fields(data: bytes) -> dict[str, bytes]:
+def _sgx_fields(data: bytes) -> dict[str, bytes]:
     pairs = [items(field.body) for field in items(data)]
     return {dotted(name.body).removeprefix(_SGX): value.body for name, value in pairs}
 
@@ -158,13 +162,13 @@ def _fields(data: bytes) -> dict[str, bytes]:
 def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
     """Return the FMSPC and the PCE id of a PCK certificate, and its 16 SGX components followed by the PCESVN."""
     with suppress(KeyError, ValueError):
-        sgx = _fields(inside(pck.extensions[_SGX]))
-        tcb = _fields(sgx[".2"])
+        sgx = _sgx_fields(inside(pck.extensions[_SGX]))
+        tcb = _sgx_fields(sgx[".2"])
         return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
     raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.")
 
 
-def _newest(
+def _newest_signed_statement(
     statements: list[Statement], keys: list[Key], walk: ChainSearch, name: str, verdict: Verdict
 ) -> _Content | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
@@ -180,7 +184,7 @@ def _newest(
     return None
 
 
-def _fits(value: bytes, mask: str, wanted: str) -> bool:
+def _equals_under_mask(value: bytes, mask: str, wanted: str) -> bool:
     return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
 
 

@@ -52,7 +52,7 @@ class Attest(NamedTuple):
     digest: bytes
 
 
-def _sized(cursor: Cursor) -> bytes:
+def _take_sized(cursor: Cursor) -> bytes:
     return cursor.take(cursor.big(2))
 
 
@@ -60,7 +60,7 @@ def attest_of(message: bytes) -> Attest:
     cursor = Cursor(message, "The quote")
     if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
         raise UnsoundError("form", "The message is not the quote of a TPM 2.0.")
-    signer, nonce, _clock, firmware = _sized(cursor), _sized(cursor), cursor.take(17), cursor.big(8)
+    signer, nonce, _clock, firmware = _take_sized(cursor), _take_sized(cursor), cursor.take(17), cursor.big(8)
     selected: list[tuple[int, int]] = []
     for count in range(cursor.big(4)):
         bank, size = cursor.big(2), cursor.big(1)
@@ -68,7 +68,7 @@ def attest_of(message: bytes) -> Attest:
             raise UnsoundError("form", "The quote selects registers that no TPM has.")
         bits = cursor.little(size)
         selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
-    digest = _sized(cursor)
+    digest = _take_sized(cursor)
     cursor.end()
     return Attest(signer, nonce, firmware, selected, digest)
 
@@ -89,10 +89,10 @@ def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) ->
         (verdict.registers if name == "pcr15" else verdict.boot)[name] = value
 
 
-def _key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
+def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     """Read a `TPMT_PUBLIC`. Return the key, its scheme of signatures, and the scheme's hash."""
     cursor = Cursor(public, "The attestation key")
-    kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _sized(cursor)
+    kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _take_sized(cursor)
     if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
         raise UnsoundError(
             "signature", "The attestation key is not a restricted signing key that stays in its TPM."
@@ -100,10 +100,10 @@ def _key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     cipher, scheme, digest, size = (cursor.big(2) for _ in range(4))
     key: EcKey | RsaKey | None = None
     if kind == _RSA and scheme in (_RSASSA, _RSAPSS):
-        exponent, modulus = cursor.big(4), _sized(cursor)
+        exponent, modulus = cursor.big(4), _take_sized(cursor)
         key = RsaKey(int.from_bytes(modulus), exponent or 65_537) if size == 8 * len(modulus) else None
     elif kind == _ECC and scheme == _ECDSA and size in _CURVES and cursor.big(2) == _NULL:
-        x, y = (_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
+        x, y = (_take_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
         key = EcKey(_CURVES[size], b"\4" + x + y)
     if key is None or cipher != _NULL or digest not in _SHA2:
         raise UnsoundError("form", "The attestation key is not a key for ECDSA, RSASSA or RSAPSS with SHA-2.")
@@ -113,11 +113,11 @@ def _key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
 
 def _check_signature(quoted: Quoted) -> int:
     """Return the size of the hash in bits. A TPM uses the same hash for the registers."""
-    key, scheme, digest = _key(quoted.key)
+    key, scheme, digest = _parse_attestation_key(quoted.key)
     cursor, sha = Cursor(quoted.signature, "The signature"), _SHA2[digest]
     if (cursor.big(2), cursor.big(2)) != (scheme, digest):
         raise UnsoundError("signature", "The signature has another algorithm than the attestation key.")
-    parts = [_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
+    parts = [_take_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
     cursor.end()
     if isinstance(key, EcKey):
         good = key.verifies(int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha)

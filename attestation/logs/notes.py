@@ -115,7 +115,9 @@ class Note:
         if (line := self._line_of(verifier, COSIGNS)) is None:
             return None
         at, signature = int.from_bytes(line.signature[:_TIME_BYTES]), line.signature[_TIME_BYTES:]
-        is_valid = 0 < at <= INT_MAX and verify_signature(verifier.key, _cosigned(self.text, at), signature)
+        is_valid = 0 < at <= INT_MAX and verify_signature(
+            verifier.key, _cosignature_message(self.text, at), signature
+        )
         return (at, line) if is_valid else None
 
     def with_lines(self, *lines: Line) -> Note:
@@ -169,9 +171,9 @@ def sign_note(text: str, name: str, signer: Signer) -> Note:
 
 def cosign(note: Note, name: str, signer: Signer, now: int) -> Line:
     """The statement that a note has the largest tree of its log that the signer has seen by now."""
-    signature = now.to_bytes(_TIME_BYTES) + signer.sign(_cosigned(note.text, now))
+    signature = now.to_bytes(_TIME_BYTES) + signer.sign(_cosignature_message(note.text, now))
     return Line(name, Verifier(name, COSIGNS, signer.public).id, signature)
 
 
-def _cosigned(text: str, at: int) -> bytes:
+def _cosignature_message(text: str, at: int) -> bytes:
     return f"cosignature/v1\ntime {at}\n{text}".encode()

@@ -94,12 +94,12 @@ class PendingVoucher:
         if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
             return None
         sent = self._sent.setdefault(member, set())
-        records = records_within(ASK_BYTES_MAX, self._lacked(answer.missing, set(sent)))
+        records = records_within(ASK_BYTES_MAX, self._records_to_resend(answer.missing, set(sent)))
         sent.update(record.id for record in records)
         again = msgspec.structs.replace(self.request, records=tuple(record.encoded() for record in records))
         return again if records else None
 
-    def _lacked(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
+    def _records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
         """The missing records with those that check them, each once. Many versions can share one permit."""
         for held in filter(None, (self.holdings.get(i) for i in missing if i not in known)):
             for record in certificate_records(self.holdings, held.id) or [held.record]:
@@ -217,7 +217,7 @@ class Carrier:
 
     def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
         """The voucher of a complete collection, after the epochs that it needs."""
-        chain = self._chain(now)[: collection.epoch.number + 1]
+        chain = self._recognised_epoch_records(now)[: collection.epoch.number + 1]
         words = tuple(collection.words[member] for member in sorted(collection.words))
         body = Voucher(NO_SALT, collection.request.statement, words, tuple(link.id for link in chain))
         return [*chain, self.author.write("voucher", body, now, subject=(collection.epoch.coalition,))]
@@ -226,9 +226,13 @@ class Carrier:
         """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
         lower = self.lower.epoch.coalition
         is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognisedEpoch))
-        return [link for link in self._chain(now) if link.id not in self.upper.state] if is_known else []
+        return (
+            [link for link in self._recognised_epoch_records(now) if link.id not in self.upper.state]
+            if is_known
+            else []
+        )
 
-    def _chain(self, now: int) -> list[SignedRecord]:
+    def _recognised_epoch_records(self, now: int) -> list[SignedRecord]:
         own = (link for link in self.upper.every(RecognisedEpoch) if link.member == self.author.member)
         brought = {link.body.epoch: link.record for link in own}
         chain: list[SignedRecord] = []

@@ -150,7 +150,7 @@ class EpochDrafts:
         """Drop the oldest drafts of a member that has too many, but none that could be in a ballot."""
         own = [draft for draft in self.drafts if draft.verified.member == member and not draft.is_signed]
         size = 0
-        for place, draft in enumerate(sorted(own, key=_age, reverse=True)):
+        for place, draft in enumerate(sorted(own, key=_start_order, reverse=True)):
             size += len(draft.record.encoded())
             if place >= DRAFTS_PER_MEMBER_MAX or size > DRAFT_BYTES_PER_MEMBER_MAX:
                 del self._drafts[draft.verified.id]
@@ -159,7 +159,7 @@ class EpochDrafts:
         """The drafts of the next epoch that have all required signatures, the oldest first."""
         newest = self._holdings.newest.id
         signed = (draft for draft in self._drafts.values() if draft.is_signed)
-        return sorted((draft for draft in signed if draft.verified.body.previous == newest), key=_age)
+        return sorted((draft for draft in signed if draft.verified.body.previous == newest), key=_start_order)
 
     def chosen(self) -> SignedRecord | None:
         """A draft that is the next epoch, by its signatures and the ballots that are held."""
@@ -182,7 +182,7 @@ class EpochDrafts:
         ready = {d.verified.id: d for d in self._fully_signed() if d.started <= now + ASK_AHEAD_S}
         if not ready or ballots.epoch.id != epoch.id:
             return None
-        voice = self._voice()
+        voice = self._ballot_signer()
         if voice is None:
             return None
         stated, prepared = ballots.said(self._author.member), ballots.prepared
@@ -194,7 +194,11 @@ class EpochDrafts:
         current = self._current_ballot(now)
         open_now = ballots.opened(current + 1)
         is_free = stated.last < current and not ballots.is_under_way(ready)
-        if is_free and self._opens(current, now) and (preferred := self._preferred(ready, now)) is not None:
+        if (
+            is_free
+            and self._should_open_ballot(current, now)
+            and (preferred := self._preferred(ready, now)) is not None
+        ):
             open_now.append(Choice(current, preferred))
         # An old ballot is as good as a new one: a member that was away completes it, and nobody has to open another.
         for choice in sorted(open_now, reverse=True):
@@ -205,7 +209,7 @@ class EpochDrafts:
                 return self._sign_choice(voice, "prepare", choice, now)
         return None
 
-    def _voice(self) -> tuple[Signer, bytes] | None:
+    def _ballot_signer(self) -> tuple[Signer, bytes] | None:
         """The key with which this node takes part in ballots, and the certificate to bring; None if it takes no part.
 
         An organization has one voice. If the key that the epoch lists is gone, the node that had it goes on with its
@@ -258,7 +262,7 @@ class EpochDrafts:
         reached = lasts[ballots.epoch.quorum - 1]
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(lasts)
 
-    def _opens(self, ballot: int, now: int) -> bool:
+    def _should_open_ballot(self, ballot: int, now: int) -> bool:
         """Whether this organization opens a ballot. The more of its ballots were in vain, the fewer it opens."""
         ballots, member = self._holdings.ballots, self._author.member
         pause = 1 << min(ballots.pauses(member), PAUSES_MAX)
@@ -288,5 +292,5 @@ class EpochDrafts:
         return replace(self._author, signer=signer).write(kind, body, now, subject=(choice.epoch,))
 
 
-def _age(draft: Draft) -> tuple[int, bytes]:
+def _start_order(draft: Draft) -> tuple[int, bytes]:
     return draft.started, draft.verified.id

@@ -28,7 +28,7 @@ def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[N
             continue
         if not _is_taken_back(record, holdings, now):
             in_force.append(record)
-    return sorted(in_force, key=_age, reverse=True)
+    return sorted(in_force, key=_signing_order, reverse=True)
 
 
 def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
@@ -38,7 +38,7 @@ def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Node
     """
     served = {record.member for record in certificates_in_force(holdings, now)}
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
-    for record in sorted(holdings.every(NodeCertificate), key=_age):
+    for record in sorted(holdings.every(NodeCertificate), key=_signing_order):
         absent = record.member in holdings.epoch.members and record.member not in served
         if absent and is_rooted(record, holdings):
             newest[record.body.node] = record
@@ -53,13 +53,13 @@ def former_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Nod
     could bring them a new certificate.
     """
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
-    for record in sorted(holdings.every(NodeCertificate), key=_age):
+    for record in sorted(holdings.every(NodeCertificate), key=_signing_order):
         if record.member not in holdings.epoch.members:
             newest[record.body.node] = record
     return [record for record in newest.values() if not _is_taken_back(record, holdings, now)]
 
 
-def _age(record: AnyRecord) -> tuple[int, int, bytes]:
+def _signing_order(record: AnyRecord) -> tuple[int, int, bytes]:
     return record.header.at, record.header.number, record.id
 
 

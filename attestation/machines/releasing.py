@@ -117,7 +117,11 @@ def approvals_named(copy: Observation) -> list[str]:
 def copy_record_id(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
     for record in only(Observation, holdings.about(made.id)):
-        if record.member == made.member and record.header.outcome == "observed" and _is_for(record, member):
+        if (
+            record.member == made.member
+            and record.header.outcome == "observed"
+            and _releases_to(record, member)
+        ):
             return record.id
     return None
 
@@ -190,8 +194,8 @@ def copy_answers(
     for observation in only(Observation, holdings.about(made.id)):
         to = observation.body.parameters.get(MEMBER)
         if observation.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
-            stands, then = _stands(holdings, observation, t), observation.header.at
-        elif observation.header.outcome == "approved" and _is_for(observation, member):
+            stands, then = _is_not_taken_back(holdings, observation, t), observation.header.at
+        elif observation.header.outcome == "approved" and _releases_to(observation, member):
             is_same_content = observation.body.shown == made.body.content.digest
             stands, then = is_same_content and _is_in_force(holdings, observation, t), t
         else:
@@ -234,7 +238,7 @@ def release_needs(
     needed = tuple(sorted({*terms.approvals, *of_answer}))
     each_version = tuple(sorted({*terms.each_version, *of_answer}))
     about_asset = holdings.about(subject_of(version.body.asset))
-    heard = [record for record in agreements(holdings, about_asset, t) if _is_for(record, member)]
+    heard = [record for record in agreements(holdings, about_asset, t) if _releases_to(record, member)]
     people = (record.authority for record in heard if record.role == "subject")
     approved = {
         name for person in people for name in _approver_classes(holdings, governance, person, version, t)
@@ -296,7 +300,7 @@ def is_let_go(holdings: Holdings, governance: Governance, answer: VersionRecord,
     return False
 
 
-def _is_for(record: VerifiedRecord[Observation], member: str) -> bool:
+def _releases_to(record: VerifiedRecord[Observation], member: str) -> bool:
     return record.body.claim == RELEASED_TO and record.body.parameters.get(MEMBER) in (member, EVERYBODY)
 
 
@@ -305,10 +309,10 @@ def _is_in_force(holdings: Holdings, record: VerifiedRecord[Observation], t: int
     if not record.header.at <= t < record.body.not_after:
         return False
     is_set_aside = record.authority is not None and holdings.sets_aside(record.authority)
-    return not is_set_aside and _stands(holdings, record, t)
+    return not is_set_aside and _is_not_taken_back(holdings, record, t)
 
 
-def _stands(holdings: Holdings, record: AnyRecord, t: int) -> bool:
+def _is_not_taken_back(holdings: Holdings, record: AnyRecord, t: int) -> bool:
     above = chain_of(record.authority, holdings)
     return not any(
         adverse.header.kind == "revocation"
@@ -349,7 +353,7 @@ def _transitions(
     """The transitions for an asset and purpose that are neither ended, revoked nor suspended at t."""
     by_id = {record.id: record for record in holdings.every(Transition)}
     applying = transitions_for(asset, purpose, by_id, holdings.epoch, t)
-    return (record for record in applying if _stands(holdings, record, t))
+    return (record for record in applying if _is_not_taken_back(holdings, record, t))
 
 
 def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:

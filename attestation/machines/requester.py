@@ -604,7 +604,7 @@ class Requester:
         # News is reported only once. So the news that arrived during the wait is used now.
         if tracked.meanwhile:
             tracked.meanwhile = tracked.meanwhile - tracked.declined.keys()
-        return (*settled, *self._hear_next_batch(now))
+        return (*settled, *self._apply_news_to_batch(now))
 
     def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
         own_vote = tracked.votes.get(self._author.member)
@@ -636,9 +636,9 @@ class Requester:
             is_asking = tracked.standing == "asking"
             if is_asking or reachable or in_turn or news.concerns(tracked) or tracked.is_outdated(epoch):
                 tracked.meanwhile = reachable | (tracked.meanwhile or set())
-        return self._hear_next_batch(now)
+        return self._apply_news_to_batch(now)
 
-    def _hear_next_batch(self, now: float) -> tuple[Effect, ...]:
+    def _apply_news_to_batch(self, now: float) -> tuple[Effect, ...]:
         """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
         concerned = [
             tracked for tracked in self.under_way() if tracked.is_waiting() and tracked.meanwhile is not None
@@ -729,7 +729,7 @@ class Requester:
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
         """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
-        effects = list(self._hear_next_batch(now))
+        effects = list(self._apply_news_to_batch(now))
         due: list[TrackedIntent] = []
         for tracked in self.under_way():
             if tracked.standing == "asking" and now >= tracked.waits_until:

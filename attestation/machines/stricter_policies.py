@@ -111,8 +111,8 @@ def stricter_since(
     )
     columns = _columns_outside(now, version) - _columns_outside(then, version)
     columns |= _no_longer_listed(governance, earlier, version, intent)
-    met = [obligation for outcome in then for obligation in _by_column(outcome, version)]
-    wanted = (obligation for outcome in now for obligation in _by_column(outcome, version))
+    met = [obligation for outcome in then for obligation in _obligations_by_column(outcome, version)]
+    wanted = (obligation for outcome in now for obligation in _obligations_by_column(outcome, version))
     return StricterRules(
         _refuses(now) and not _refuses(then),
         tuple(name for name in version.body.content.columns if name in columns),
@@ -125,7 +125,9 @@ def would_withhold(
 ) -> bool:
     """Whether the policies of a coalition that never decided on a version would withhold anything of it."""
     outcomes = _outcomes(holdings, governance, version, intent, ())
-    obligations = [obligation for outcome in outcomes for obligation in _by_column(outcome, version)]
+    obligations = [
+        obligation for outcome in outcomes for obligation in _obligations_by_column(outcome, version)
+    ]
     columns = _columns_outside(outcomes, version) | _no_longer_listed(governance, None, version, intent)
     return bool(_refuses(outcomes) or obligations or columns)
 
@@ -156,7 +158,7 @@ def _refuses(outcomes: Iterable[Outcome]) -> bool:
     return any(outcome.mode is Mode.REFUSE for outcome in outcomes)
 
 
-def _by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
+def _obligations_by_column(outcome: Outcome, version: VersionRecord) -> Iterator[Obligation]:
     """The obligations without their periods, and a replacement once for each column that the version has."""
     present = {column_as_written(name).casefold() for name in version.body.content.columns}
     for obligation in outcome.obligations:
@@ -218,14 +220,14 @@ def _outcomes(
     to_evaluate = [(bundle.rules, bundle) for bundle in bundles]
     to_evaluate += [(compile_rules(rules.body.rules), classing) for rules in owners if rules.body.rules]
     outcomes = (
-        evaluate(rules, _request(holdings, governance, bundle, version, intent, state))
+        evaluate(rules, _policy_request(holdings, governance, bundle, version, intent, state))
         for rules, bundle in to_evaluate
     )
     notes = [note for group in intent.body.classes if group.asset == asset for note in group.column_notes]
     return [with_copies(outcome, notes) for outcome in outcomes if not isinstance(outcome, PolicyFault)]
 
 
-def _request(
+def _policy_request(
     holdings: Holdings,
     governance: Governance,
     bundle: CompiledPolicy,

@@ -36,7 +36,7 @@ class Launches:
         if ticket is None or not is_a(record, Intent):
             return None
         key = (record.member, ticket)
-        runs = self._of(key)
+        runs = self._runs_under(key)
         run = record.body.run.run
         if run in runs:
             return key if runs[run] == record.id else None
@@ -50,14 +50,14 @@ class Launches:
         ticket = ticket_named(record)
         if ticket is None or not is_a(record, Intent):
             return ()
-        runs = self._of((record.member, ticket))
+        runs = self._runs_under((record.member, ticket))
         return tuple(sorted(known for run, known in runs.items() if run != record.body.run.run))
 
     def first_run(self, member: str, ticket: bytes) -> str | None:
         """The first run that was found under a ticket; None if there was no run."""
-        return next(iter(self._of((member, ticket))), None)
+        return next(iter(self._runs_under((member, ticket))), None)
 
-    def _of(self, key: TicketOfMember) -> dict[str, bytes]:
+    def _runs_under(self, key: TicketOfMember) -> dict[str, bytes]:
         runs = self._runs.get(key)
         if runs is None:
             runs = self._runs[key] = {}

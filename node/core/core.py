@@ -170,7 +170,7 @@ class CoalitionCore(BaseCore):
             self.holdings.expect(self._verified.known())
             for page in self._verified.rest():
                 wanted = (record for record in page if record.header.kind != "epoch")
-                self._note(self.holdings.admit(wanted, examined=True).admitted)
+                self._track_new_records(self.holdings.admit(wanted, examined=True).admitted)
 
     def _is_verified(self, record: SignedRecord) -> bool:
         held = self.holdings.peek(record.id)
@@ -199,7 +199,7 @@ class CoalitionCore(BaseCore):
             self._asked_of_people = PendingApprovals(self)
         return self._asked_of_people
 
-    def _note(self, records: Iterable[AnyRecord]) -> None:
+    def _track_new_records(self, records: Iterable[AnyRecord]) -> None:
         for record in records:
             self.unsettled.add(record, self.holdings.peek)
             self.carried.note(record)
@@ -269,7 +269,7 @@ class CoalitionCore(BaseCore):
                 case StoreRecords(records):
                     self.store.put(records)
                     held = self._held(records)
-                    self._note(held)
+                    self._track_new_records(held)
                     self._file_under(held)
                 case StoreVote(intent, t, vote):
                     kept = self.store.vote_once(intent, t, vote)
@@ -412,7 +412,7 @@ class CoalitionCore(BaseCore):
                 for head in heads:
                     self.store.raise_head(head)
                 self._file_under(arrived.values())
-        self._note(admission.admitted)
+        self._track_new_records(admission.admitted)
         if kept:
             if any(record.header.kind in _FOLLOWED for record in admission.admitted):
                 self.outbox.append(GovernanceChanged())

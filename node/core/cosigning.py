@@ -76,13 +76,13 @@ def answer_cosign(core: CoalitionCore, frame: CosignFrame, peer: str) -> Cosigne
     # Most notes equal those of this node, and need no verification.
     known, notes = certificates(core), sorted(set(frame.seen).difference(cosigned_notes(core)))
     others = filter(None, (signed_checkpoint(note, known) for note in notes))
-    _accuse(core, (two_histories(held, new) for new in others if (held := _cosigned(core, new, known))))
+    _accuse(core, (two_histories(held, new) for new in others if (held := _last_cosigned(core, new, known))))
     core.log.compare(notes, certificates(core, core.identity.node))
     line = _cosign(core, frame, peer, known) if frame.request else b""
     return CosignedFrame(line, tuple(row.note for row in core.store.every(Cosigned, peer, last=LOGS_MAX)))
 
 
-def _cosigned(
+def _last_cosigned(
     core: CoalitionCore, new: SignedCheckpoint, known: Sequence[NodeCertificate]
 ) -> SignedCheckpoint | None:
     """The newest checkpoint of a log that this node has cosigned. A member can give its key to a second node."""
@@ -96,7 +96,7 @@ def _cosign(core: CoalitionCore, frame: CosignFrame, peer: str, known: Sequence[
     new = signed_checkpoint(request.note, in_force(core, peer))
     if new is None or core.is_set_back:
         return b""
-    held, now, signer = _cosigned(core, new, known), core.clock.now(), core.identity.author.signer
+    held, now, signer = _last_cosigned(core, new, known), core.clock.now(), core.identity.author.signer
     if held is None and len(core.store.every(Cosigned, peer)) >= LOGS_MAX:
         return b""
     if not continues(held.checkpoint if held is not None else None, request, new.checkpoint):

@@ -59,14 +59,14 @@ class GossipTask:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell_always)
+            nursery.start_soon(self._publish_notices)
             heard = self._gossip.heard()
             task_status.started()
             async with heard:
                 async for message in heard:
-                    self._take(message, nursery)
+                    self._queue_notice(message, nursery)
 
-    def _take(self, message: GossipMessage, nursery: trio.Nursery) -> None:
+    def _queue_notice(self, message: GossipMessage, nursery: trio.Nursery) -> None:
         """Process one notice of each author at a time.
 
         An author that announces records that do not exist therefore delays only its own notices.
@@ -76,9 +76,9 @@ class GossipTask:
             waiting.append(message.payload)
             return
         self._waiting[message.author] = deque([message.payload], NOTICES_WAITING_MAX)
-        nursery.start_soon(self._look_at_all, message.author)
+        nursery.start_soon(self._process_notices_of, message.author)
 
-    async def _look_at_all(self, author: str) -> None:
+    async def _process_notices_of(self, author: str) -> None:
         waiting = self._waiting[author]
         try:
             while waiting:
@@ -86,7 +86,7 @@ class GossipTask:
         finally:
             del self._waiting[author]
 
-    async def _tell_always(self) -> None:
+    async def _publish_notices(self) -> None:
         """Publish notices at the pace that the number of connected nodes allows. Later news waits for the next one."""
         while True:
             await self._more.wait()

@@ -121,7 +121,7 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
     for other, twin in core.coalitions.twins(core, version):
         other.unsettled.add_made(twin.id)
         if _has_failed(core, version) and not _has_failed(other, twin):
-            other.publish([_failure(other, twin, ELSEWHERE)])
+            other.publish([_sign_failed_verification(other, twin, ELSEWHERE)])
         if is_old and not out_of_date(other.holdings, twin.id, now):
             other.publish([report_out_of_date(other, twin)])
 
@@ -129,10 +129,14 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
 def report_out_of_date(core: BaseCore, version: VerifiedRecord[Actuation]) -> SignedRecord:
     """Sign that a withdrawal has reached a version. The number tells it from a report that was just taken back."""
     number = len(core.holdings.adverse_about({version.id}))
-    return _failure(core, version, Cause(code=OUT_OF_DATE, parameters={"number": number} if number else {}))
+    return _sign_failed_verification(
+        core, version, Cause(code=OUT_OF_DATE, parameters={"number": number} if number else {})
+    )
 
 
-def _failure(core: BaseCore, version: VerifiedRecord[Actuation], check: Cause) -> SignedRecord:
+def _sign_failed_verification(
+    core: BaseCore, version: VerifiedRecord[Actuation], check: Cause
+) -> SignedRecord:
     body, realm = Verification(salt=NO_SALT, checks=(check,)), version.header.realm
     return core.identity.author.write(
         "verification", body, core.clock.now(), subject=(version.id,), outcome="failed", realm=realm

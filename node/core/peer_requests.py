@@ -110,7 +110,11 @@ def _answer(
             records = (record for record in core.store.get(request.ids) if record.header.kind != "epoch")
             return _records_frame(core, records)
         case FeedFrame():
-            return _page(core, request) if request.lost is None else _regained(core, peer, request.lost)
+            return (
+                _page(core, request)
+                if request.lost is None
+                else _lost_records_frame(core, peer, request.lost)
+            )
         case AskAnswerFrame():
             return request if admitted else RequestWithRecords(request.records, None)
         case HeadFrame():
@@ -133,7 +137,7 @@ def _answer(
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
 
 
-def _regained(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
+def _lost_records_frame(core: CoalitionCore, peer: str, lost: Lost) -> RecordsFrame:
     return _records_frame(core, lost_records(core, peer, lost))
 
 

@@ -22,10 +22,10 @@ READ_BY: Final = 2
 
 def read_up_to(core: CoalitionCore, peer: str) -> Cursor | None:
     """The position up to which this release has read a peer's governance records."""
-    return core.store.cursor(_name(peer), core.coalition)
+    return core.store.cursor(_cursor_name(peer), core.coalition)
 
 
-def _name(peer: str) -> str:
+def _cursor_name(peer: str) -> str:
     return f"{peer} {READ_BY}"
 
 
@@ -56,7 +56,7 @@ def close_page(core: CoalitionCore, peer: str, page: PageFrame) -> bool:
     before = read_up_to(core, peer)
     cursor = Cursor(page.incarnation, page.position)
     if cursor != before:
-        core.store.set_cursor(_name(peer), core.coalition, cursor)
+        core.store.set_cursor(_cursor_name(peer), core.coalition, cursor)
     # A page that does not move the cursor ends the round, even if the peer claims that there are more.
     return page.more and cursor != before
 

@@ -181,7 +181,11 @@ class RestoreState:
     def maintain(self) -> None:
         """Note the states that other coalitions give credentials."""
         core = self._core
-        if self.read() and not core.coalitions.out and self._counts_noted != (counts := self._counted()):
+        if (
+            self.read()
+            and not core.coalitions.out
+            and self._counts_noted != (counts := self._record_counts())
+        ):
             with core.store.batch():
                 for credential in core.holdings.every(Credential):
                     if state := self.state_of(credential):
@@ -202,12 +206,12 @@ class RestoreState:
             return ""
         if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
             return noted.state
-        if (counts := self._counted()) != self._counts:
+        if (counts := self._record_counts()) != self._counts:
             holdings = (other.holdings for other in core.coalitions)
             self._counts, self._taken = counts, taken_back_in(holdings, core.identity.member)
         return carried_over(restores, self._taken, core.holdings, credential, core.clock.now())
 
-    def _counted(self) -> list[int]:
+    def _record_counts(self) -> list[int]:
         return [core.holdings.state.count(kind) for core in self._core.coalitions for kind in _COUNTED]
 
     def _sets_aside(self, credential: bytes) -> bool:

@@ -146,10 +146,13 @@ class Service:
 
         def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
             try:
-                result, own = function(*args, **kwargs), _drained(self.core)
+                result, own = function(*args, **kwargs), _drain_and_vote_if_alone(self.core)
                 # Each core may leave work for those after it.
                 others = (other for other in (*self.beside, self) if self.beside and other.core.has_work)
-                return result, [(self, own), *((other, _drained(other.core)) for other in others)]
+                return result, [
+                    (self, own),
+                    *((other, _drain_and_vote_if_alone(other.core)) for other in others),
+                ]
             finally:
                 for service in self.all():
                     service.core.store.sync()
@@ -200,7 +203,7 @@ class Service:
         """
         writer = await self.call(lambda: self.core.holdings.epoch.writer_of(asset))
         if writer is not None and writer != self.core.identity.member:
-            await self.fetch_head_from(asset, partition, self._names_of(writer), realm)
+            await self.fetch_head_from(asset, partition, self._connected_nodes_of(writer), realm)
 
     async def fetch_head_from(
         self, asset: str, partition: str, nodes: Iterable[PeerName], realm: str = PRODUCTION
@@ -222,7 +225,7 @@ class Service:
 
     async def answer_of(self, member: str, payload: bytes) -> bytes:
         """The answer of the first node of a member that gives one; empty if none does."""
-        for name in self._names_of(member):
+        for name in self._connected_nodes_of(member):
             if (data := await self.ask_peer(name, payload, PULL_TIMEOUT_S)) is not None:
                 return data
         return b""
@@ -280,9 +283,9 @@ class Service:
 
     def connected_nodes(self) -> frozenset[PeerName]:
         """The connected nodes whose certificate is in force."""
-        return self._feeding() - self.ended.keys()
+        return self._nodes_to_pull_from() - self.ended.keys()
 
-    def _feeding(self) -> frozenset[PeerName]:
+    def _nodes_to_pull_from(self) -> frozenset[PeerName]:
         """The nodes that governance records are pulled from: all that are connected, and of a member."""
         if self._transport is None:
             return frozenset()
@@ -290,12 +293,12 @@ class Service:
 
     async def set_ended(self, ended: Mapping[PeerName, int]) -> None:
         """Set the peers whose certificate has ended. A peer that has a new one is asked again for what waits."""
-        back = self._feeding() & (self.ended.keys() - ended.keys())
+        back = self._nodes_to_pull_from() & (self.ended.keys() - ended.keys())
         for name in sorted(ended.keys() - self.ended.keys()):
             log.warning("peer_certificate_ended", peer=name, ended=date_of(ended[name]))
         self.ended = ended
         for name in sorted(back):
-            await self._greet(name)
+            await self._report_member_up(name)
 
     # Running
 
@@ -356,7 +359,7 @@ class Service:
             self._nursery.start_soon(function, *args)
             LANE.reset(lane)
 
-    def _names_of(self, member: str) -> list[PeerName]:
+    def _connected_nodes_of(self, member: str) -> list[PeerName]:
         """The nodes of a member that are connected, in the order of their names."""
         return sorted(name for name in self.connected_nodes() if member_of(name) == member)
 
@@ -387,7 +390,7 @@ class Service:
         await self.unharmed(self.core.identity.node, lambda: self.call(self.core.vote_for_self, asked))
 
     async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
-        for name in self._names_of(member):
+        for name in self._connected_nodes_of(member):
             data = await self.ask_peer(name, frame, within_s)
             if data is not None:
                 receive = partial(self.core.receive_answer, member, ask, data)
@@ -489,17 +492,17 @@ class Service:
         if name not in self.former:
             await self._pull(name)
             if name not in self.ended:
-                await self._greet(name)
+                await self._report_member_up(name)
         while not gone.is_set():
             following = trio.current_time() + PULL_EVERY_S
             if name in self.connected_nodes():
                 await self.unharmed(name, partial(self._regain, name, following))
             with trio.move_on_at(following):
                 await gone.wait()
-            if name in self._feeding():
+            if name in self._nodes_to_pull_from():
                 await self._pull(name)
 
-    async def _greet(self, name: PeerName) -> None:
+    async def _report_member_up(self, name: PeerName) -> None:
         """Look at deferred intents again, because a node of a member has become reachable."""
         up = partial(self.core.members_up, (member_of(name),))
         await self.unharmed(name, partial(self.call, up))
@@ -576,7 +579,7 @@ class Service:
                 await self._woken.wait()
 
 
-def _drained(core: CoalitionCore) -> list[Outgoing]:
+def _drain_and_vote_if_alone(core: CoalitionCore) -> list[Outgoing]:
     """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
     messages = core.drain()
     asks = [message for message in messages if isinstance(message, OutgoingAsk)]

@@ -143,11 +143,11 @@ class WitnessTask:
         if may_sign and self._log.sign(at_once=at_once):
             self._asked_at.clear()
 
-    def _is_open(self, name: str) -> bool:
+    def _awaits_reply(self, name: str) -> bool:
         """Whether a witness still has to answer, or to cosign the newest checkpoint."""
         return name not in self._answered or name in self._log.problems or self._log.is_due(name)
 
-    def _due(self) -> list[tuple[Witness, bool]]:
+    def _sign_and_pick_witnesses(self) -> list[tuple[Witness, bool]]:
         """The witnesses to ask now, each with whether it gets the checkpoint. Idle peers still compare notes."""
         self._sign()
         now, due = self._core.clock.monotonic(), list[tuple[Witness, bool]]()
@@ -156,7 +156,7 @@ class WitnessTask:
             at = self._asked_at.get(witness.name)
             if at is None or now > at + min(SIGN_EVERY_S, at - self._begun):
                 self._asked_at[witness.name] = now
-                due.append((witness, self._is_open(witness.name)))
+                due.append((witness, self._awaits_reply(witness.name)))
         return [(witness, offers) for witness, offers in due if offers or isinstance(witness, _Peer)]
 
     async def run(self) -> None:
@@ -164,7 +164,7 @@ class WitnessTask:
         async with trio.open_nursery() as nursery:
             while True:
                 self._greeted = trio.Event()
-                for witness, offers in await self._service.call(self._due):
+                for witness, offers in await self._service.call(self._sign_and_pick_witnesses):
                     nursery.start_soon(partial(self._ask, witness, offers=offers))
                 with trio.move_on_after(LOOK_EVERY_S):
                     await self._greeted.wait()

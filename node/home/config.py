@@ -88,7 +88,7 @@ def _code(text: str) -> str:
     return msgspec.convert(text, Code)
 
 
-def _listed(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
+def _list_reader(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
     """Read a list of at most `NAMES_MAX` strings."""
 
     def read_all(value: Any) -> tuple[str, ...]:
@@ -129,7 +129,7 @@ def _proxy(text: str) -> str:
     raise ValueError("the address has another form; a password belongs in `proxy_password_file`")
 
 
-def _word(text: str) -> str:
+def _printable_text(text: str) -> str:
     if not text or not text.isprintable():
         raise ValueError("it is empty, or has characters that cannot be printed")
     return text
@@ -167,7 +167,8 @@ _PathText: TypeAlias = Annotated[str, TomlFormat(f"the path of a file, {_PATH_FO
 _PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path of a file in PEM, {_PATH_FORM}", _or_empty(_path))]
 _Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
 _Words: TypeAlias = Annotated[
-    tuple[str, ...], TomlFormat(f"a list of at most {NAMES_MAX} texts", _listed(_word, "texts"))
+    tuple[str, ...],
+    TomlFormat(f"a list of at most {NAMES_MAX} texts", _list_reader(_printable_text, "texts")),
 ]
 _WaitSeconds: TypeAlias = Annotated[
     int, msgspec.Meta(ge=0, le=WAIT_S_MAX), TomlFormat(f"an integer from 0 to {WAIT_S_MAX}")
@@ -307,7 +308,7 @@ class Config:
     ] = ""
     login_client_id: Annotated[
         str,
-        TomlFormat("a text", _or_empty(_word)),
+        TomlFormat("a text", _or_empty(_printable_text)),
         "The page's client at the provider. Register the page's address with `/login` as its redirect URI.",
         _Example("comity"),
     ] = ""
@@ -329,7 +330,7 @@ class Config:
     ] = ()
     login_groups_claim: Annotated[
         str,
-        TomlFormat("the name of a claim", _or_empty(_word)),
+        TomlFormat("the name of a claim", _or_empty(_printable_text)),
         "The claim that lists a person's groups, in the ID token or in the provider's user information.",
         _Example("groups"),
     ] = "groups"
@@ -373,7 +374,9 @@ class Config:
     ] = ""
     workers_names: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} host names and IP addresses", _listed(host_name, "names")),
+        TomlFormat(
+            f"a list of at most {NAMES_MAX} host names and IP addresses", _list_reader(host_name, "names")
+        ),
         "The names by which workers reach the node. New workers get the first name.",
         _Example(("node.clinic-north.example",)),
     ] = ()
@@ -392,7 +395,7 @@ class Config:
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
+        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _list_reader(_path, "paths")),
         "The data that agents may ask for, relative to the node directory. The node only reads it.",
         "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
         "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
@@ -433,7 +436,7 @@ class Config:
     ] = 400
     results_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
+        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _list_reader(_path, "paths")),
         "The folders with the results that officers look at before they approve, relative to the node directory.",
         "The node also searches the folders that you have named for agents.",
         _Example(("/srv/data",)),

@@ -25,7 +25,9 @@ class _WrongError(Exception):
 def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     path = {name: bytes.fromhex(value) for name, value in asked["path"].items()}
     slots = [
-        slot for slot in p11.lib(asked["module"]).get_slots(token_present=True) if _fits(p11, slot, path)
+        slot
+        for slot in p11.lib(asked["module"]).get_slots(token_present=True)
+        if _token_matches(p11, slot, path)
     ]
     if not slots:
         return {"gone": "no such token is present. Connect it, or check the address"}
@@ -51,10 +53,10 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
         key = _only_key(p11, session, kind.PRIVATE_KEY, wanted)
         if asked["message"] is None:
             return _public(p11, _only_key(p11, session, kind.PUBLIC_KEY, {p11.Attribute.ID: key.id}))
-        return {"signature": _signed(p11, key, bytes.fromhex(asked["message"]), asked["pin"]).hex()}
+        return {"signature": _sign(p11, key, bytes.fromhex(asked["message"]), asked["pin"]).hex()}
 
 
-def _fits(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
+def _token_matches(p11: Any, slot: Any, path: dict[str, bytes]) -> bool:
     try:
         token = slot.get_token()
     except (p11.TokenNotPresent, p11.TokenNotRecognised):
@@ -84,7 +86,7 @@ def _public(p11: Any, key: Any) -> dict[str, Any]:
     return {"wrong": "the key has to be for P-256 or Ed25519"}
 
 
-def _signed(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
+def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
     again: dict[str, str] = {}
     with suppress(p11.AttributeTypeInvalid):
         # Some smart cards want the PIN for each signature.

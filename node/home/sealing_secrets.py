@@ -26,7 +26,7 @@ IDS_BYTES_MAX: Final = 65_536
 _IDS: Final = "sealing.ids"
 
 
-def _place(home: Home, name: bytes) -> Path:
+def _secret_path(home: Home, name: bytes) -> Path:
     return home.keys / f"sealing-{name.hex()}.secret"
 
 
@@ -38,7 +38,7 @@ def _listed_ids(home: Home) -> list[bytes]:
 
 def secret_named(home: Home, name: bytes) -> bytes:
     """Raises: ConfigError: the secret with this id is missing or damaged."""
-    path = _place(home, name)
+    path = _secret_path(home, name)
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
     if secret_id(secret) != name:
         raise ConfigError(
@@ -81,7 +81,7 @@ def files_for_backup(home: Home, *, renew: bool) -> dict[str, bytes]:
     if renew or not listed:
         new = secrets.token_bytes(SECRET_BYTES)
         held[secret_id(new)] = new
-    files = {f"keys/{_place(home, name).name}": secret for name, secret in held.items()}
+    files = {f"keys/{_secret_path(home, name).name}": secret for name, secret in held.items()}
     return files | {f"keys/{_IDS}": "".join(f"{name.hex()}\n" for name in held).encode()}
 
 

@@ -144,14 +144,16 @@ class History:
     def find(self, wanted: bytes) -> Stored | None:
         record = self.read.get(wanted)
         if record is None:
-            (record,) = self._all("records WHERE id = ?", wanted) or (None,)
+            (record,) = self._select_records("records WHERE id = ?", wanted) or (None,)
         return record
 
     def about(self, subject: bytes) -> list[Stored]:
         """The records whose header names a subject."""
         tables = ("subjects", "unfiled")[: 1 + self.is_misfiled]
         records = (
-            e for t in tables for e in self._all(f"{t} JOIN records USING (row) WHERE subject = ?", subject)
+            e
+            for t in tables
+            for e in self._select_records(f"{t} JOIN records USING (row) WHERE subject = ?", subject)
         )
         return list({record.id: record for record in records if subject in record.header.subject}.values())
 
@@ -160,10 +162,12 @@ class History:
         marks = ", ".join("?" * len(kinds))
         where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({marks})"
         return [
-            e for e in self._all(f"records WHERE {where}", self.coalition, *kinds) if e.header.kind in kinds
+            e
+            for e in self._select_records(f"records WHERE {where}", self.coalition, *kinds)
+            if e.header.kind in kinds
         ]
 
-    def _all(self, source: str, *values: object) -> list[Stored]:
+    def _select_records(self, source: str, *values: object) -> list[Stored]:
         records = [r for r in map(_stored, self._run(f"{_PARTS} {source}", values)) if r is not None]
         for record in records:
             self.read[record.id] = record
@@ -187,7 +191,9 @@ class History:
         where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
         for log, numbers in (("execution", of_execution), ("governance", range(INT_MAX))):
             for ends in self._run(_GAPS, (self.coalition, log, numbers.start, numbers.stop)).fetchall():
-                before, after = (next(iter(self._all(where, self.coalition, log, i)), None) for i in ends)
+                before, after = (
+                    next(iter(self._select_records(where, self.coalition, log, i)), None) for i in ends
+                )
                 self.read.clear()
                 yield ends[1] - ends[0] - 1, before, after
 
@@ -210,13 +216,13 @@ class History:
 
     def pruned_before(self) -> int:
         """The time before which `comity node prune` has removed records; 0 if it never has."""
-        return self._time(PRUNED)
+        return self._timestamp_fact(PRUNED)
 
     def restored_at(self) -> int:
         """The time at which the store was last found to be a copy; 0 if it never was."""
-        return self._time("copied")
+        return self._timestamp_fact("copied")
 
-    def _time(self, fact: str) -> int:
+    def _timestamp_fact(self, fact: str) -> int:
         row = self._run("SELECT CAST(value AS INTEGER) FROM facts WHERE name = ?", (fact,)).fetchone()
         return int(row[0]) if row is not None and has_form(row[0], Timestamp) else 0
 

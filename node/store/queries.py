@@ -110,7 +110,7 @@ class Store(Database):
             index = self._next_own_index(record)
             self._run(sql_statements.SET_OWN_INDEX, own_index=index, row=row)
             if not is_logged(record, self.node_keys):
-                self._append(record)
+                self._append_leaf(record)
         if bodiless and record.body_bytes is not None:
             self._run(sql_statements.SET_BODY, body=record.body_bytes, row=row)
             self._file_by_asset(record, row)
@@ -127,13 +127,13 @@ class Store(Database):
         own_index = self._next_own_index(record) if own else None
         self._run(sql_statements.INSERT_RECORD, **record_values(record, row, arrival, own_index))
         if own or is_logged(record, self.node_keys):
-            self._append(record)
+            self._append_leaf(record)
         for subject in record.header.subject:
             self._run(sql_statements.INSERT_SUBJECT, subject=subject, row=row)
         self._file_by_asset(record, row)
         return row
 
-    def _append(self, record: SignedRecord) -> None:
+    def _append_leaf(self, record: SignedRecord) -> None:
         position = self._next("leaf", b"", sql_statements.LAST_LEAF, first=0)
         self._run(sql_statements.INSERT_LEAF, position=position, id=record.id)
         self._owes_sync |= not self._durable
@@ -245,7 +245,7 @@ class Store(Database):
             row[0] for row in self._rows(sql_statements.PLACES, kind=kind, since=since, after=after)
         )
 
-    def _empty_log(self) -> None:
+    def _truncate_wal(self) -> None:
         """Empty the WAL, which has the pages with erased bytes. It stays if another program still reads it."""
         with self._write_lock, self._read_lock, self._translated:
             self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
@@ -380,7 +380,7 @@ class Store(Database):
             LocalProtocolError: not a vote.
         """
         require_kind(record, "vote")
-        return self._once([round_slot("vote", coalition_of(record), intent, t)], record, durable=False)
+        return self._put_once([round_slot("vote", coalition_of(record), intent, t)], record, durable=False)
 
     def ask_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         """Keep this node's ask for (coalition, intent, t), or return the ask that was kept before.
@@ -389,7 +389,7 @@ class Store(Database):
             LocalProtocolError: not an ask.
         """
         require_kind(record, "ask")
-        return self._once([round_slot("ask", coalition_of(record), intent, t)], record, durable=False)
+        return self._put_once([round_slot("ask", coalition_of(record), intent, t)], record, durable=False)
 
     def start_once(
         self,
@@ -412,11 +412,11 @@ class Store(Database):
         """
         require_kind(record, "start")
         partitions, coalition = (partition, *also), coalition_of(record)
-        return self._once(
+        return self._put_once(
             [start_slot(coalition, permit, asset, key, attempt) for key in partitions], record, durable=True
         )
 
-    def _once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
+    def _put_once(self, slots: Sequence[bytes], record: SignedRecord, *, durable: bool) -> SignedRecord:
         with self.batch(durable=durable):
             for slot in slots:
                 held = self._run(sql_statements.ONCE, slot=slot).fetchone()
@@ -580,7 +580,7 @@ class Store(Database):
             erased = self._run(sql_statements.FORGET_WITHHELD, before=before, none=pack([])).rowcount
             outermost = self._depth == 1
         if erased and outermost:
-            self._empty_log()
+            self._truncate_wal()
 
     def save_observation(self, row: Observation) -> None:
         """Keep the newest state of an observation, by its asset and its reason."""

@@ -187,10 +187,15 @@ def _notes_in(
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
             return [
-                notes.Outbox(coalition, sent["records"], sent["failures"], _failures(connection, coalition))
+                notes.Outbox(
+                    coalition, sent["records"], sent["failures"], _failure_count(connection, coalition)
+                )
             ]
         case ["openlineage", "failure", remainder]:
-            step, newest = msgspec.json.decode(value, type=_Failure), _failures(connection, coalition) - 1
+            step, newest = (
+                msgspec.json.decode(value, type=_Failure),
+                _failure_count(connection, coalition) - 1,
+            )
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
             return [
                 notes.Failure(coalition, number, step.after, step.at, pack(step.starts), pack(step.codes))
@@ -199,7 +204,7 @@ def _notes_in(
             return []
 
 
-def _failures(connection: sqlite3.Connection, coalition: bytes) -> int:
+def _failure_count(connection: sqlite3.Connection, coalition: bytes) -> int:
     """The number of failed steps that the outbox has ever had."""
     key = {"peer": "openlineage failures", "coalition": coalition}
     row = connection.execute(sql_statements.CURSOR, key).fetchone()
