@@ -77,10 +77,10 @@ async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
 
     async with at.surroundings.runners.calls.turn("", is_counted=True):
         call = await at.service.call(begun)
-    return await call.kept(lambda: getattr(call, form.tool)(_arguments(form.tool, form.arguments)))
+    return await call.kept(lambda: getattr(call, form.tool)(_parse_arguments(form.tool, form.arguments)))
 
 
-def _arguments(tool: str, arguments: dict[str, Any]) -> Any:
+def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
     wanted = forms.TOOLS[tool][0]
     try:
         return msgspec.convert(arguments, wanted, strict=False)
@@ -166,7 +166,7 @@ class _Call(PermittedCall):
                 if cut := bool(shown and listed) and size > forms.BYTES_USUAL:
                     break
                 shown, described = shown + listed, described + readable
-        types = await self._types(described)
+        types = await self._column_types(described)
         return AssetsAnswer(
             tables=[
                 tool_answers.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
@@ -196,7 +196,7 @@ class _Call(PermittedCall):
         described = (table.described(output, self.agent.realm) for output in outputs)
         return [entry for entry in shown if entry.outcome != "refuse"], list(filter(None, described))
 
-    async def _types(self, tables: list[Described]) -> dict[str, dict[str, str]]:
+    async def _column_types(self, tables: list[Described]) -> dict[str, dict[str, str]]:
         """The types of columns by asset, if the runner is free and can read them."""
         if tables and not self.at.surroundings.runners.is_busy(self.request.credential):
             with suppress(Refused):
@@ -208,18 +208,18 @@ class _Call(PermittedCall):
     ) -> tuple[ExplainAnswer, list[Any]]:
         member = self.agent.first.member
         step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
-        explanation = self._explained(step)
+        explanation = self._explain_step(step)
         return explanation, [
             tool_answers.table_shown(self.agent, table, explanation, extract_of(member, table.asset))
             for table in tables
         ]
 
-    def _explained(self, step: StepForm) -> ExplainAnswer:
+    def _explain_step(self, step: StepForm) -> ExplainAnswer:
         return explain_step(self.at.core, step, self.defaults(), self.at.service.reachable())
 
     async def explain(self, wanted: forms.Explain) -> ToolAnswer:
         self._set_purpose(wanted.purpose)
-        parsed, _, tables = await self._parsed(wanted.sql)
+        parsed, _, tables = await self._parse_and_find_tables(wanted.sql)
 
         def explained() -> ToolAnswer:
             self.request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
@@ -230,7 +230,7 @@ class _Call(PermittedCall):
             if wanted.asset:
                 asset = catalogue.asset_to_make(agent, wanted.asset)
                 step = catalogue.step_of(self.request, tables, parsed.context)
-                parts.append((self._explained(catalogue.result_step(step, asset, None)), [asset]))
+                parts.append((self._explain_step(catalogue.result_step(step, asset, None)), [asset]))
             outcomes = {"execute", *(tool_answers.outcome_of(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
@@ -248,8 +248,8 @@ class _Call(PermittedCall):
         if bool(wanted.request) == bool(wanted.asset):
             raise Refused("arguments_wrong", "name either `request` or `asset`", 422)
         if wanted.asset:
-            return await self._in_core(tool_answers.why_made, *await self._version(wanted.asset))
-        earlier = await self._earlier(wanted.request)
+            return await self._in_core(tool_answers.why_made, *await self._fetch_newest_version(wanted.asset))
+        earlier = await self._own_earlier_request(wanted.request)
         if not earlier.intents:
             return forms.WhyAnswer(
                 message=f"the members were not asked; its outcome was {earlier.code or earlier.outcome}"
@@ -258,13 +258,15 @@ class _Call(PermittedCall):
         return await self._in_core(self._with_decision, forms.WhyAnswer(votes=decision.votes), decision)
 
     async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
-        return await self._in_core(tool_answers.lineage_of, self.agent, *await self._version(wanted.asset))
+        return await self._in_core(
+            tool_answers.lineage_of, self.agent, *await self._fetch_newest_version(wanted.asset)
+        )
 
-    async def _version(self, name: str) -> tuple[Any, bytes]:
+    async def _fetch_newest_version(self, name: str) -> tuple[Any, bytes]:
         core, version = await self._in_core(tool_answers.newest_of, self.agent, name)
         return core, await fetch_lineage(self.at.service.of(core), version.hex())
 
-    async def _earlier(self, request: str) -> AgentRequest:
+    async def _own_earlier_request(self, request: str) -> AgentRequest:
         earlier = await self._in_core(requests_of(self.at.core).get, request)
         if earlier is None or earlier.agent != self.agent.subject:
             raise Refused("request_unknown", f"you have made no request {request!r}", 404)
@@ -302,10 +304,10 @@ class _Call(PermittedCall):
 
     async def wait(self, wanted: forms.Wait) -> ToolAnswer:
         # Check the request's agent first: `waiting` cancels an earlier call, which must not be another agent's.
-        await self._earlier(wanted.request)
+        await self._own_earlier_request(wanted.request)
         ends = trio.current_time() + wanted.seconds
         async with self.at.surroundings.runners.calls.waiting(wanted.request):
-            earlier = await self._earlier(wanted.request)
+            earlier = await self._own_earlier_request(wanted.request)
             if earlier.outcome != "defer" or earlier.statement is None:
                 message = f"the request does not wait: its outcome was {earlier.code or earlier.outcome}"
                 raise Refused("request_over", message, 409, "if you lack its answer, ask again")
@@ -322,10 +324,10 @@ class _Call(PermittedCall):
 
     async def resumed(self, ends: float) -> ToolAnswer:
         """Go on with a deferred request."""
-        wanted = _arguments(self.request.tool, self.request.arguments)
+        wanted = _parse_arguments(self.request.tool, self.request.arguments)
         return await self.kept(partial(self._work, wanted, ends))
 
-    async def _parsed(self, sql: str) -> tuple[Done, list[tuple[list[str], str]], list[Table]]:
+    async def _parse_and_find_tables(self, sql: str) -> tuple[Done, list[tuple[list[str], str]], list[Table]]:
         """A statement with the assets behind its names, and their newest versions."""
         agent = self.agent
         parsed = await self._run_job(Parse(sql))
@@ -373,7 +375,7 @@ class _Call(PermittedCall):
         Raises `OutdatedError` if a list or a decision has changed meanwhile, so that `_work` tries again.
         """
         request = self.request
-        parsed, names, tables = await self._parsed(wanted.sql)
+        parsed, names, tables = await self._parse_and_find_tables(wanted.sql)
         lists = await self._in_core(self._lists, tables, asset)
 
         async def require_standing(*decided: Permitted, may_have_waited: bool) -> None:

@@ -78,7 +78,7 @@ async def standings(at: At, form: StandingsForm) -> Response:
 )
 async def held(at: At) -> Response:
     """The runs that the node remembers as held."""
-    return await at.answer(_longest_unheard, at)
+    return await at.answer(_held_runs_by_last_poll, at)
 
 
 @routes.post("/launches/ended", answer_named("EndedRunAnswer"))
@@ -95,7 +95,7 @@ def _standing(at: RequestContext, run: str) -> RunStanding:
     return launches.standing_of(at.core, run)
 
 
-def _longest_unheard(at: RequestContext) -> list[str]:
+def _held_runs_by_last_poll(at: RequestContext) -> list[str]:
     """The held runs. The first ones may have ended: their queue has not asked about them for the longest time."""
     oldest_first = reversed(held_run_lookup.held_runs(at.core))
     runs = (held.run for held in oldest_first if at.worker is None or is_within(at.core, at.worker, held))

@@ -79,15 +79,15 @@ class Parameters:
         arguments = dict.fromkeys(self._whole, request)
         for name, nested in self.made.items():
             arguments[name] = await nested.call(request)
-        arguments |= msgspec.structs.asdict(_converted(request.path_params, self.path))
-        arguments |= msgspec.structs.asdict(_converted(dict(request.query_params), self.query))
+        arguments |= msgspec.structs.asdict(_convert_or_refuse(request.path_params, self.path))
+        arguments |= msgspec.structs.asdict(_convert_or_refuse(dict(request.query_params), self.query))
         if self.form is not None:
             name, kind = self.form
             arguments[name] = await _body(request, kind)
         return await self._function(**arguments)
 
 
-def _converted(values: Mapping[str, Any], kind: type[Any]) -> Any:
+def _convert_or_refuse(values: Mapping[str, Any], kind: type[Any]) -> Any:
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as exc:

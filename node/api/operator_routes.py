@@ -40,11 +40,11 @@ async def submit(at: At, form: RecordForm) -> Response:
         data = base64.b64decode(form.record, validate=True)
     except ValueError as exc:
         raise Refused("form_invalid", "record: not base64", 422) from exc
-    at = await _for_record(at, data)
+    at = await _context_for_record(at, data)
     return await at.answer(submit_record, at.core, data)
 
 
-async def _for_record(at: RequestContext, data: bytes) -> RequestContext:
+async def _context_for_record(at: RequestContext, data: bytes) -> RequestContext:
     """The coalition that a record names. If the node has no such coalition, the first one says what is wrong."""
     try:
         record = decode_record(data)

@@ -49,7 +49,7 @@ async def _named_or_all_cores(at: RequestContext, request: Request) -> list[Coal
     return await at.service.call(at.core.coalitions.present)
 
 
-async def _with_table(
+async def _context_for_table(
     at: RequestContext, request: Request, table: str, *, or_offer: bool = False
 ) -> RequestContext:
     """The same request, in the only coalition whose policy describes a table.
@@ -87,7 +87,7 @@ async def offered_tables(at: At, request: Request) -> Response:
 async def ask(at: At, form: QuestionForm, request: Request) -> Response:
     """Sign a question for the sites. Each site compiles the SQL itself."""
     await at.admit(form)
-    core, config = (await _with_table(at, request, form.table)).core, at.surroundings.config
+    core, config = (await _context_for_table(at, request, form.table)).core, at.surroundings.config
     return await at.answer(
         lambda: showing.question_entry(core, asking.ask(core, form, defaults_of(core, config)))
     )
@@ -118,14 +118,14 @@ async def pooled(at: At, form: PooledForm) -> Response:
 @operator_routes.post("/offers", answer_named("OwnOffer"))
 async def offer(at: At, form: OfferForm, request: Request) -> Response:
     """Offer a table, if it fits the terms."""
-    at = await _with_table(at, request, form.table)
+    at = await _context_for_table(at, request, form.table)
     return json_answer(await at.surroundings.site.offer(at.service, form))
 
 
 @operator_routes.post("/offer-changes", answer_named("OwnOffer"))
 async def change_offer(at: At, form: OfferChange, request: Request) -> Response:
     """Withdraw an offer, or accept the loss of its memory."""
-    at = await _with_table(at, request, form.table, or_offer=True)
+    at = await _context_for_table(at, request, form.table, or_offer=True)
     return json_answer(await at.surroundings.site.change(at.service, form))
 
 

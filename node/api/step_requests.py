@@ -125,7 +125,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
         Refused: a sidecar is invalid.
     """
     core = service.core
-    await _hear_witnesses(service)
+    await _await_witnesses_after_start(service)
     sidecars = [entry.sidecar for form in forms for entry in form.inputs if entry.sidecar]
     for sidecar in dict.fromkeys(sidecars):
         try:
@@ -143,7 +143,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
             await recent_challenges(coalition)
 
 
-async def _hear_witnesses(service: Service) -> None:
+async def _await_witnesses_after_start(service: Service) -> None:
     """Wait until a partner has answered in each witnessed coalition. A coalition of one would decide at once."""
     clock = service.core.clock
     if (left := min(clock.started - clock.seconds(), 0) + WITNESSES_FIRST_S) <= 0:

@@ -61,13 +61,13 @@ class ProjectRules:
         """
         if form.follows:
             return [], []
-        edits = list(_edits(core, form.policies))
+        edits = list(_unpublished_edits(core, form.policies))
         warnings = [f"{edit.problem}. {edit.cure}" for edit in edits]
         warnings += islice(self._near_names(core, form), NAMED_MAX)
         stopping = [edit for edit in edits if edit.may_stop] if is_strict else []
         if stopping and realm_foreseen(core, form.credential, form.ticket).startswith(PREVIEW):
             return warnings, []
-        return warnings, [cause for edit in stopping for cause in _causes(core, form, edit)]
+        return warnings, [cause for edit in stopping for cause in _refusal_causes(core, form, edit)]
 
     def untold(self, form: StepForm, warnings: list[str]) -> list[str]:
         """The warnings that a step's log lacks. Only in Dagster do the steps of a run share a log."""
@@ -92,17 +92,17 @@ def _outputs(core: CoalitionCore, form: StepForm) -> list[str]:
     return [asset_id(core, name) for name in sorted({output.asset for output in form.outputs})]
 
 
-def _causes(core: CoalitionCore, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
+def _refusal_causes(core: CoalitionCore, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
     if not form.outputs:
         return
     effect = "Comity cannot tell what the edit would withhold"
     if edit.comparison is not None:
-        effect = ". ".join(islice(_gains(core, form, edit.comparison), _ASSETS_NAMED))
+        effect = ". ".join(islice(_added_protections(core, form, edit.comparison), _ASSETS_NAMED))
     if effect:
         yield TermForm("rules_not_published", message=f"{edit.problem}. {effect}. {edit.cure}")
 
 
-def _gains(core: CoalitionCore, form: StepForm, comparison: Comparison) -> Iterator[str]:
+def _added_protections(core: CoalitionCore, form: StepForm, comparison: Comparison) -> Iterator[str]:
     inherited = comparison.classes_gained(
         asset_id(core, name) for name in {read.asset for read in form.inputs}
     )
@@ -112,7 +112,7 @@ def _gains(core: CoalitionCore, form: StepForm, comparison: Comparison) -> Itera
             yield f"For {named_here(core, asset)} the edit would: {'; '.join(phrases)}"
 
 
-def _edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
+def _unpublished_edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
     # A developer's node takes the project's rules by itself, and adapts them.
     if not policies or usual_realm(core).startswith(PREVIEW):
         return
@@ -123,17 +123,17 @@ def _edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Ed
             for coalition in core.coalitions.present()
             if texts.coalition == (coalition.name if coalition.name in folders else "")
         ]
-        if cores and (edit := _edit(texts, cores)):
+        if cores and (edit := _compare_with_published(texts, cores)):
             yield edit
 
 
-def _edit(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
+def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
     """Compare a policy with the coalitions that it may belong to. The organization's own coalition goes first."""
     source = _compiled(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_alone)
     if isinstance(source, str):
         problem = f"the rules in {texts.path} have an error, and are not in force: {source}"
-        return _Edit(problem, f"Correct it, and run `{_command(cores[0])}`", cores[0].is_alone)
+        return _Edit(problem, f"Correct it, and run `{_publish_command(cores[0])}`", cores[0].is_alone)
     if any(source.policy.is_same_as(held.policy) for core in cores for held in core.policies):
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
@@ -142,12 +142,14 @@ def _edit(texts: PolicyTexts, cores: Sequence[CoalitionCore]) -> _Edit | None:
         earlier = (policy for epoch in epochs for policy in _policies(core, epoch.body).values())
         if any(source.policy.is_same_as(policy) for policy in earlier):
             problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
-            return _Edit(problem, f"Update the project, or go back to its rules with `{_command(core)}`")
+            return _Edit(
+                problem, f"Update the project, or go back to its rules with `{_publish_command(core)}`"
+            )
     with_name = (core for core in cores if source.name in _policies(core, core.holdings.epoch.body))
     core = next(with_name, cores[0])
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     before = _policies(core, core.holdings.epoch.body).get(source.name, empty)
-    problem, cure = f"the rules in {texts.path} are not in force", f"Run `{_command(core)}`"
+    problem, cure = f"the rules in {texts.path} are not in force", f"Run `{_publish_command(core)}`"
     if not core.is_alone:
         cure += " unless they are proposed already, and have the partners sign"
     return _Edit(problem, cure, core.is_alone, Comparison(before, source.policy))
@@ -169,6 +171,6 @@ def _policies(core: CoalitionCore, epoch: Epoch) -> dict[str, Policy]:
     return {held.record.header.name: held.body for held in records if is_a(held, Policy)}
 
 
-def _command(core: CoalitionCore) -> str:
+def _publish_command(core: CoalitionCore) -> str:
     is_default = [other for other in core.coalitions.present() if other.is_alone] == [core]
     return "comity policy publish" + ("" if is_default else f" --coalition {shlex.quote(core.name)}")

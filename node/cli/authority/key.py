@@ -148,7 +148,7 @@ def renew_keys(
     If the node's disk was set back, the new key lets it sign again. It counts as a restore: lists, and credentials of
     people and agents, wait for `comity node restore --confirm`.
     """
-    _renew(at, days=days, again=again or ())
+    _renew_node_key(at, days=days, again=again or ())
 
 
 @command(
@@ -163,9 +163,9 @@ def lost(at: SigningOptions, whose: WhoseArgument, new: NewOption = None, days: 
     `node` gives the node a new key; the node does not have to run. Records that the old key signed stay valid.
     """
     if whose == NODE:
-        _renew(at, days=days)
+        _renew_node_key(at, days=days)
         return
-    _replace(at, whose, new, reason="key_lost", since=0)
+    _replace_holder_key(at, whose, new, reason="key_lost", since=0)
 
 
 @command(
@@ -194,9 +194,9 @@ def stolen(
     """
     doubted = _time_of_theft(since)
     if whose == NODE:
-        _renew(at, days=days, since=doubted)
+        _renew_node_key(at, days=days, since=doubted)
         return
-    _replace(at, whose, new, reason="key_stolen", since=doubted)
+    _replace_holder_key(at, whose, new, reason="key_stolen", since=doubted)
 
 
 def _time_of_theft(since: str) -> int:
@@ -209,7 +209,9 @@ def _time_of_theft(since: str) -> int:
     return doubted
 
 
-def _renew(at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
+def _renew_node_key(
+    at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()
+) -> None:
     from comity.node.home.home import ORGANIZATION_KEY
     from comity.node.home.restore_note import confirm_command, read_restores, undone_by
     from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
@@ -298,7 +300,7 @@ def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
         )
 
 
-def _replace(at: SigningOptions, whose: str, new: Path | None, *, reason: str, since: int) -> None:
+def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, reason: str, since: int) -> None:
     from comity.node.maintenance.lost_keys import replace_key
     from comity.node.signing.counterparts import hands_of
     from comity.node.signing.hand import credential_body

@@ -41,10 +41,13 @@ def share(
     hand = at.hand()
     hand.require_made()
     require_free(out, force=False)
-    coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
+    coalitions = _coalition_ids_for_key(hand, at.coalition, purpose, is_new=new)
     key = (None if new else shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(SECRET_BYTES)
     write_file(out, shared_key_file(purpose, key), replace=False)
-    warn([*_keep(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)], strict=False)
+    warn(
+        [*_store_shared_key(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)],
+        strict=False,
+    )
     show_lines(
         {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)},
         at.as_json,
@@ -66,17 +69,17 @@ def take(
     hand = at.hand()
     hand.require_made()
     purpose, key = read_shared_key_file(file)
-    coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
+    coalitions = _coalition_ids_for_key(hand, at.coalition, purpose, is_new=new)
     if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
         raise ConfigError(
             f"this node has another key for {purpose}. With --new, its old pseudonyms join no new ones"
         )
-    warn(_keep(hand, purpose, coalitions, key), strict=False)
+    warn(_store_shared_key(hand, purpose, coalitions, key), strict=False)
     line = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
     show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, line)
 
 
-def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
+def _coalition_ids_for_key(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
     """The ids of the coalition that a key is for, and of its predecessors. By default it is the one with partners.
 
     It is empty if the home has no coalition, or if the key of an earlier release serves all.
@@ -104,7 +107,7 @@ def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[b
     return ids
 
 
-def _keep(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
+def _store_shared_key(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
     from comity.node.home.data_keys import shared_key, shared_place
     from comity.node.home.private_files import write_file

@@ -55,7 +55,9 @@ class Caller:
             except (ValueError, OverflowError, RecursionError) as exc:
                 raise Refused("arguments_wrong", f"the arguments are not JSON in UTF-8: {exc}") from exc
             known = client.agent_credentials(self.author.signer.public.value.hex())
-            tickets = b"".join(self._ticket(row, run) for row in _chosen(known, arguments.get("purpose")))
+            tickets = b"".join(
+                self._ticket(row, run) for row in _credentials_for_call(known, arguments.get("purpose"))
+            )
             return client.call_tool(replace(form, tickets=base64.b64encode(tickets).decode()), cancel)
         except ComityError as exc:
             code, message, hint = described(exc)
@@ -78,7 +80,7 @@ class Caller:
         ).encoded()
 
 
-def _chosen(known: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
+def _credentials_for_call(known: Sequence[AgentCredential], purpose: object) -> list[AgentCredential]:
     """The newest credential in force in each coalition, for a purpose if there is one.
 
     If none is in force, it is the newest of all: the node says why it does not count, and keeps the call.

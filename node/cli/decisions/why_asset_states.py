@@ -169,7 +169,7 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
         notes.append(OUTDATED)
     if reasons.get("unvouched"):
         notes.append("It has no voucher in force.")
-    if reasons["actuation"] and not reasons["governed"] and not any(map(_has_sources, requests)):
+    if reasons["actuation"] and not reasons["governed"] and not any(map(_reads_governed_data, requests)):
         notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(reasons["refused"]):
         has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
@@ -195,7 +195,7 @@ def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
     return ["An earlier version is the newest on record."]
 
 
-def _has_sources(request: ReasonIntent) -> bool:
+def _reads_governed_data(request: ReasonIntent) -> bool:
     """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
     groups = request["intent"]["body"]["classes"]
     return bool(request["intent"]["inputs"]) or any(

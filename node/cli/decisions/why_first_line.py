@@ -114,7 +114,7 @@ def _run_line(answers: Sequence[Reasons]) -> str:
 def _asset_line(verdict: Verdict) -> str:
     from comity.protocol.pooling.records import is_answer
 
-    name, limits = verdict.label, _limits(verdict.effects)
+    name, limits = verdict.label, _restrictions_phrase(verdict.effects)
     reasons = [reason for effect in verdict.effects for reason in effect.reasons]
     if len(set(reasons)) > REASONS_MAX:
         # Some of the rules would seem to explain all effects.
@@ -136,7 +136,7 @@ def _asset_line(verdict: Verdict) -> str:
     return " ".join((line, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
 
 
-def _limits(effects: Iterable[Effect]) -> str:
+def _restrictions_phrase(effects: Iterable[Effect]) -> str:
     """Say how a permit restricts a table, as the end of a sentence."""
     names: dict[str, list[str]] = {}
     for effect in _strictest(effects):

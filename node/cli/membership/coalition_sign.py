@@ -141,7 +141,7 @@ def sign_file(
         require_new_name(hand.home, before)
         require_open(hand, before, "sign")
         changes = changes_of(before)
-        _require_visible(before)
+        _require_rules_in_file(before)
     effects = consequences(hand, before)
     if not at.as_json:
         _say_draft(Console(), before, changes, hand, effects)
@@ -161,7 +161,7 @@ def sign_file(
         }
     write_coalition(out or file, signed)
     is_proposed = before.draft is not None and proposal_file(hand.home, before.draft.id).exists()
-    value["node_told"] = (value["ballot"] or is_proposed) and _hand_in(hand, signed)
+    value["node_told"] = (value["ballot"] or is_proposed) and _submit_signature(hand, signed)
 
     show(value, at.as_json, lambda console: _say_signed(console, value, before, hand))
 
@@ -187,7 +187,7 @@ def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand)
         console.print(f"Nothing changed: {done}.")
 
 
-def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
+def _submit_signature(hand: Hand, file: CoalitionFile) -> bool:
     """Give the signature to the running node. Return whether it has it."""
     if not hand.home.coalition.exists():
         return False
@@ -203,7 +203,7 @@ def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
     return True
 
 
-def _require_visible(file: CoalitionFile) -> None:
+def _require_rules_in_file(file: CoalitionFile) -> None:
     """Refuse a draft whose rules are missing from the file, so that nobody signs rules that cannot be seen."""
     missing = bodies_missing(file, file.draft) if file.draft is not None else []
     if missing:
@@ -248,7 +248,7 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
             rows.append(row)
             there = replace(hand, home=home, asks=belonging.coalition)
             with _noting_problem(row):
-                signed.append((there, _certified(there, author, days), row))
+                signed.append((there, _with_renewed_certificate(there, author, days), row))
     # Nothing is written before the last signature: the key may be in a device that fails.
     for there, file, row in signed:
         with _noting_problem(row):
@@ -280,7 +280,7 @@ def _noting_problem(row: dict[str, Any]) -> Generator[None]:
         row["problem"] = str(exc)
 
 
-def _certified(hand: Hand, author: Author, days: int) -> CoalitionFile:
+def _with_renewed_certificate(hand: Hand, author: Author, days: int) -> CoalitionFile:
     held = hand.coalition()
     verified(held)
     if held.draft is not None:

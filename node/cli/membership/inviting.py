@@ -191,7 +191,7 @@ def run_invitation(
         domains = ", ".join(card.namespaces)
         _say_arrived(at, card, f"{card.member} has used the code. It will write assets of {domains}.")
         steps.require_compared(at, own, card, expected, f"do you admit {card.member}")
-        file, draft = _drafted(hand, author, own, [card], founding)
+        file, draft = _draft_and_sign(hand, author, own, [card], founding)
         _say_draft(at, hand, file, card.member)
         opened.offer(author, own, file, draft)
         _, request = _await_request(at, {card.member: opened.folder}, until, to_sign=True)
@@ -224,15 +224,17 @@ def invite_founders(
         members = tuple(card.entry().member() for card in (own, *cards.values()))
         _announce(codes, Founders(members))
         compared = steps.show_founders(at, members)
-        _stage(at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()})
+        _report_stage(
+            at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()}
+        )
         steps.require_same_fingerprint(compared, expected, f"do you found {founding.name} with them")
-        file, draft = _drafted(hand, author, own, list(cards.values()), founding)
+        file, draft = _draft_and_sign(hand, author, own, list(cards.values()), founding)
         _say_draft(at, hand, file, "Each newcomer")
         for opened in codes.values():
             opened.offer(author, own, file, draft)
         for name, request in _replies(at, codes, until, members):
             file = _with_signature(file, file.draft or draft, cards[name], request)
-            _stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
+            _report_stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
         joined = steps.join_with_file(hand, file)
     steps.finish(at, hand, joined, automation)
 
@@ -355,19 +357,21 @@ def _card_of(hand: Hand, author: Author, held: CoalitionFile | None) -> Card:
     return steps.own_card(hand, key, card.addresses)
 
 
-def _stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
+def _report_stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
     if at.as_json:
         print_json(value)
     steps.tell(at, *lines)
 
 
 def _say_arrived(at: SigningOptions, card: Card, line: str) -> None:
-    _stage(at, {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}, line)
+    _report_stage(
+        at, {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}, line
+    )
 
 
 def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
     text, key = format_code(code), own.organization_key
-    _stage(
+    _report_stage(
         at,
         {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},
         text,
@@ -383,7 +387,7 @@ def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
 def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
     texts = {name: format_code(opened.code) for name, opened in codes.items()}
     first = next(iter(codes.values())).code
-    _stage(
+    _report_stage(
         at,
         {"stage": "invited", "codes": texts, "until": first.until},
         *(line for name, text in texts.items() for line in (f"For {name}:", text)),
@@ -426,7 +430,7 @@ def _await_request(
     )
 
 
-def _drafted(
+def _draft_and_sign(
     hand: Hand, author: Author, own: Card, cards: list[Card], founding: Founding | None
 ) -> tuple[CoalitionFile, SignedRecord]:
     require_distinct([own, *cards])
@@ -473,7 +477,7 @@ def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str)
     keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)
     entry = submit_draft(hand, file, until=now() + DAYS * DAY_S)
     others = ", ".join(entry["missing"])
-    _stage(
+    _report_stage(
         at,
         {"stage": "proposed", "newcomer": newcomer, **entry},
         f"You and {newcomer} have signed. The proposal is open until {when(entry['until'])}.",

@@ -74,7 +74,7 @@ def join_by_code(
     signed = folder.read(Signed)
     if signed is None:
         if now() >= code.until:
-            raise _expired(code)
+            raise _expired_error(code)
         signed = _sign(visit, key + code.host_key, expect_key, expect_fingerprint, automation)
         folder.make()
         folder.write(signed)
@@ -105,7 +105,7 @@ def _require_fitting(code: Code, hand: Hand, expect_fingerprint: str | None) -> 
         )
 
 
-def _expired(code: Code) -> Refused:
+def _expired_error(code: Code) -> Refused:
     return Refused("invitation_expired", f"the code has expired at {when(code.until)}", hint=_NEW)
 
 
@@ -270,14 +270,14 @@ class _Visit:
                 # A newcomer that has signed may be a member soon, so it waits for a node that restarts.
                 is_forgotten = exc.fault is Fault.TURNED_AWAY and code.via_key is None
                 if not (self.has_answered or (stage and request.signature and not is_forgotten)):
-                    raise _not_reached(exc) from exc
+                    raise _unreachable_error(exc) from exc
                 if not is_warned:
                     or_file = _OR_FILE if request.signature else ""
-                    warn([f"{_not_reached(exc).message}. Trying again{or_file}"], strict=False)
+                    warn([f"{_unreachable_error(exc).message}. Trying again{or_file}"], strict=False)
                 is_warned = True
                 shown.told("Waiting for the inviter's node")
                 await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))
-        raise _expired(code)
+        raise _expired_error(code)
 
     def _awaited(self, answer: Answer) -> str:
         """Name whom the newcomer waits for. Raise `Refused` if the invitation has ended."""
@@ -302,14 +302,14 @@ class _Visit:
                 )
                 raise Refused("invitation_withdrawn", message, hint=_NEW)
             case "expired":
-                raise _expired(self.code)
+                raise _expired_error(self.code)
             case _:
                 raise ConfigError(
                     "the inviter's node does not understand this one. Install the same version of Comity on both"
                 )
 
 
-def _not_reached(exc: VisitError) -> Refused:
+def _unreachable_error(exc: VisitError) -> Refused:
     reason = {
         Fault.OTHER_KEY: "another node than the inviter's answers at the address in the code",
         Fault.TURNED_AWAY: "the code is not known there: the invitation has ended, or the inviter's node is offline",

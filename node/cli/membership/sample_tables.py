@@ -28,7 +28,7 @@ def proposed_tables(samples: Sequence[str], persons: Sequence[str], approval: st
         raise ConfigError("give --person once for all tables, or once for each --table, in their order")
     text, notes = "", list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
-        table = _proposed(name, path, person)
+        table = _propose_from_sample(name, path, person)
         text += _in_toml(name, table, approval)
         if not person:
             guess = (
@@ -53,7 +53,7 @@ def _name_and_file(sample: str) -> tuple[str, Path]:
     return name, Path(file).expanduser()
 
 
-def _proposed(name: str, path: Path, person: str) -> ProposedTable:
+def _propose_from_sample(name: str, path: Path, person: str) -> ProposedTable:
     try:
         from comity.steps.pooling.fitting import read_offered
         from comity.steps.pooling.proposed_terms import propose_table

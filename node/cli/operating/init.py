@@ -107,7 +107,7 @@ def init(
     held = local_node_for(base)
     folder = Path(os.path.relpath(held.rules)) if held.ruled else base / RULES_FOLDER
     proposed = propose_rules(folder, dagster, as_json=at.as_json)
-    _found_alone(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
+    _create_node(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
     value: dict[str, Any] = {
         "home": str(home.path),
         "member": wanted.member,
@@ -133,7 +133,7 @@ def _free_address(member: str) -> str:
     return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
 
 
-def _found_alone(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
+def _create_node(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import NewCoalition, found_coalition

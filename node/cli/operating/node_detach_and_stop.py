@@ -49,7 +49,7 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
                 start_new_session=True,
             )
         try:
-            line = _first_line(process, output.fileno())
+            line = _await_json_line(process, output.fileno())
         except BaseException:
             process.terminate()
             raise
@@ -68,7 +68,7 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
         raise typer.Exit(status) from None
 
 
-def _first_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
+def _await_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
     """Wait for the first JSON object that a process prints; empty if the process ends without one."""
     while True:
         has_ended = process.poll() is not None

@@ -35,7 +35,7 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
     client, own = hand.bridge(), hand.config().member
     with work(f"looking for the {thing}s", as_json=at.as_json):
         old = {key_of(version): version for version in client.out_of_date("store")}
-        old_files = _look_in(store.absolute(), client, old)
+        old_files = _find_out_of_date(store.absolute(), client, old)
     due = [held for held in old_files if not held.doubt and (held.places() or not held.version.is_deleted)]
     here = {key_of(held.version) for held in old_files}
     elsewhere = {key for key, version in old.items() if not version.is_deleted} - here
@@ -66,7 +66,7 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
         raise typer.Exit(NEGATIVE)
 
 
-def _look_in(
+def _find_out_of_date(
     store: Path, client: NodeClient, old: Mapping[Key, OldVersion]
 ) -> Sequence[OldFiles | OldTables]:
     if not store.is_dir():

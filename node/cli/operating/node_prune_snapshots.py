@@ -81,11 +81,13 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
         findings = search.findings(shown.told)
     codes = {term.code for permitted in permits for term in permitted.obligations}
     value |= {
-        "files": list(map(_without_values, old)),
+        "files": list(map(_hide_partition_values, old)),
         "removed": removes,
         "searched": len(search.searched),
-        "findings": [asdict(finding) | {"file": _without_values(finding.file)} for finding in findings],
-        "not_searched": list(map(_without_values, search.not_searched())),
+        "findings": [
+            asdict(finding) | {"file": _hide_partition_values(finding.file)} for finding in findings
+        ],
+        "not_searched": list(map(_hide_partition_values, search.not_searched())),
         "not_checked": sorted(codes - {*REPLACEMENTS, WITHOUT_FLAGGED}),
     }
     show(value, at.as_json, lambda out: _say(out, value, asset, has_past=has_past))
@@ -171,7 +173,7 @@ def _library_errors(name: str) -> Generator[None]:
         ) from None
 
 
-def _without_values(file: str) -> str:
+def _hide_partition_values(file: str) -> str:
     return re.sub(r"=[^/]*/", "=*/", file)
 
 

@@ -125,7 +125,7 @@ def audit(
             template=" and ".join(template or ()),
             names=names,
         )
-        _require_known(question)
+        _require_known_template_and_outcomes(question)
         writer, verdict = _report(at, out, question, earlier, with_bundles=not no_bundles)
     _say_written(out, writer, verdict, as_json=at.as_json)
     if verdict.coverage.missing_count:
@@ -185,7 +185,7 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
     show({**value, "totals": report.totals, **findings}, as_json, say)
 
 
-def _require_known(question: Question) -> None:
+def _require_known_template_and_outcomes(question: Question) -> None:
     from comity.node.audit.rows import OUTCOMES
     from comity.node.audit.templates import templates
 

@@ -69,7 +69,7 @@ def uses(
     if made:
         with work(_READS, as_json=at.as_json):
             descendants = reader.made_from(name, begin, end)
-        show(descendants, at.as_json, lambda out: _say_made(out, descendants, own))
+        show(descendants, at.as_json, lambda out: _say_descendants(out, descendants, own))
         return
     with work(_READS, as_json=at.as_json):
         answer = reader.uses(name, begin, end)
@@ -130,7 +130,7 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
         out.print(f"{uses['copies_more']} older copies are left out.")
 
 
-def _say_made(out: Console, descendants: AssetsMade, own: str) -> None:
+def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
 
     table(
         out,

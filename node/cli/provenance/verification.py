@@ -185,7 +185,7 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
             ("WHAT", "OUTCOME", "MEMBER", "AT", "COUNTS", "KIND", "RECORD"),
             (
                 (
-                    _looked_at(report),
+                    _report_subject(report),
                     report["outcome"],
                     report["member"],
                     when(report["at"]),
@@ -201,7 +201,7 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
     show(version, at.as_json, say)
 
 
-def _looked_at(report: VersionReport) -> str:
+def _report_subject(report: VersionReport) -> str:
     """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
     if report["check"]:
         return f"{report['claim']} {named(report['check'])}"

@@ -53,7 +53,7 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
     This is in force at once, without a restart. The node signs a record of it, which `comity audit` shows. Partners
     see nothing of these steps, and their outputs have no lineage.
     """
-    _change(at, patterns, begins=True)
+    _switch_audit_mode(at, patterns, begins=True)
 
 
 @command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
@@ -63,10 +63,10 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     Enforce the inputs of an asset first, and materialize them: an enforced step reads no governed input without
     lineage.
     """
-    _change(at, patterns, begins=False)
+    _switch_audit_mode(at, patterns, begins=False)
 
 
-def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
+def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
     from comity.node.client.audit_mode_file import read_observed
     from comity.node.home.config import read_config
     from comity.node.home.home import read_governed_file, write_observed
@@ -110,7 +110,7 @@ def _change(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
         )
     warn(warnings, strict=False)
     value = {"patterns": list(observed.patterns), "warnings": warnings}
-    show_lines(value, at.as_json, _in_words(value["patterns"]))
+    show_lines(value, at.as_json, _setting_sentence(value["patterns"]))
 
 
 def _sign_change(hand: Hand) -> str:
@@ -138,7 +138,7 @@ def _sign_change(hand: Hand) -> str:
             return ""
 
 
-def _in_words(patterns: list[str]) -> str:
+def _setting_sentence(patterns: list[str]) -> str:
     from comity.node.client.audit_mode_file import Observed
 
     if not patterns:
@@ -166,7 +166,7 @@ def report(
 
 def say_report(out: Console, report: ObservationReport) -> None:
     """Print a report. Assets of which it says the same share one entry."""
-    out.print(_in_words(report["patterns"]))
+    out.print(_setting_sentence(report["patterns"]))
     for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
         out.print(
             f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was in"

@@ -57,7 +57,7 @@ def content_of(file: Path) -> bytes:
     return data
 
 
-def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
+def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
     from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Quoted
     from comity.protocol.writing.encoding import decode
 
@@ -98,7 +98,7 @@ def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
     return Quoted(message, tuple(leaves[:1]), b"", parts["signature"], parts["key"], parts["values"])
 
 
-def _roots(file: Path) -> dict[bytes, bytes]:
+def _read_roots(file: Path) -> dict[bytes, bytes]:
     from comity.attestation.evidence.verifying import roots_in
 
     if not (roots := roots_in(content_of(file))):
@@ -152,8 +152,8 @@ def check(
         raise ConfigError(f"--nonce {nonce!r:.80} is not hex: write two digits for each byte")
     t = seconds_of("--at", moment) if moment else int(time.time())
     others = [content_of(path) for path in endorsements or ()]
-    roots = {digest: der for path in root or () for digest, der in _roots(path).items()}
-    kind, quoted = _evidence(file, others)
+    roots = {digest: der for path in root or () for digest, der in _read_roots(path).items()}
+    kind, quoted = _read_evidence(file, others)
     require_firmware(kind, firmware or ())
     for named, data in zip(endorsements or (), others, strict=True):
         if kind != "tpm2" and not is_endorsement(kind, data):

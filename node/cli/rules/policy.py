@@ -211,7 +211,7 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
             "pattern": obliged.entry[1].pattern if obliged.entry is not None else "",
             "code": obliged.obligation.code,
             "parameters": obliged.obligation.parameters,
-            "message": _counting(obliged),
+            "message": _obligation_sentence(obliged),
         }
         for obliged in obligations_of(rules, names)
     ]
@@ -219,7 +219,7 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
     return [row for row in rows if of_lines.get(row["rule"]) in (None, row["pattern"])]
 
 
-def _counting(obliged: RuleObligation) -> str:
+def _obligation_sentence(obliged: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
     from comity.node.messages.sentences import cause_sentence, with_counting
     from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
@@ -359,10 +359,10 @@ def publish(
         return
     if policy:
         raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
-    _draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
+    _write_draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
 
 
-def _draft(
+def _write_draft(
     at: SigningOptions,
     files: list[Path],
     taxonomy_file: Path | None,

@@ -85,8 +85,10 @@ def publish_project(
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
             )
-            doubts += check_lines(source, cache(partial(_foreseen, hand, form, source.policy, assets)))
-            effects += _effects(before.get(source.name), source, assets, held.in_force)
+            doubts += check_lines(
+                source, cache(partial(_forecast_permits, hand, form, source.policy, assets))
+            )
+            effects += _protection_changes(before.get(source.name), source, assets, held.in_force)
             if source.name in before:
                 doubts += (
                     f"The rule {rule} may permit steps or columns that {source.name} has refused so far"
@@ -123,7 +125,9 @@ def publish_project(
     if not at.as_json:
         _say_changes(Console(), value, effects, [policy.name for policy in staying])
     _confirm(at, doubts, yes=yes)
-    value |= _bring_into_force(hand, draft, sign_draft(draft, author, read_card(hand.home.card), now()))
+    value |= _put_in_force_or_propose(
+        hand, draft, sign_draft(draft, author, read_card(hand.home.card), now())
+    )
     show(value, at.as_json, lambda out: _say_published(out, value, has_partners=len(held.in_force) > 1))
 
 
@@ -163,7 +167,7 @@ def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[st
     return [path], []
 
 
-def _foreseen(
+def _forecast_permits(
     hand: Hand, draft: DraftForm, policy: Policy, assets: Collection[str], entry: AssetRule
 ) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
@@ -182,7 +186,7 @@ def _foreseen(
     return forecasts
 
 
-def _effects(
+def _protection_changes(
     before: Policy | None, source: PolicySource, assets: Collection[str], members: Collection[str]
 ) -> Iterator[AssetChange]:
     after = source.policy
@@ -215,7 +219,7 @@ def _confirm(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
         require_yes("Publish all the same?")
 
 
-def _bring_into_force(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
+def _put_in_force_or_propose(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         path = Path(folder, "next.toml")
         if signed.draft is not None:

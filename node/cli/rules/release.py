@@ -168,7 +168,7 @@ def _agree_to_all(
     before = _releasable(hand, whole, to).causes if out is None else []
     done = hand.deliver(signed, out, publish=out is None)
     lacking = _releasable(hand, whole, to).causes if out is None else []
-    problem = _why_in_vain(hand, credential, whole, lacking) if lacking and lacking == before else ""
+    problem = _why_without_effect(hand, credential, whole, lacking) if lacking and lacking == before else ""
     done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
     who = "every member" if to == "*" else to
     lines = [f"{author.member} agrees that {who} gets copies of {whole}. Record {signed.id.hex()}"]
@@ -279,7 +279,7 @@ def _deliver_each(
     before = hand.bridge().releasable(first).causes
     done = [hand.deliver(next(records), out, publish=out is None)]
     lacking = hand.bridge().releasable(first).causes
-    problem = _why_in_vain(hand, credential, asset, lacking) if lacking == before and not out else ""
+    problem = _why_without_effect(hand, credential, asset, lacking) if lacking == before and not out else ""
     done += [hand.deliver(record, None) for record in (() if problem else records)]
     ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
     subject = f"{in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
@@ -358,7 +358,7 @@ def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
         return ReleaseAnswer(allowed=False)
 
 
-def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm]) -> str:
+def _why_without_effect(hand: Hand, credential: str, asset: str, lacking: list[TermForm]) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.hand import credential_body
 

@@ -71,7 +71,7 @@ def adopt(
         "credential": hand.id_of(credential, "credential") if credential else "",
         "wait_s": float(wait),
     }
-    report = _program()(wish, tell)
+    report = _load_adoption()(wish, tell)
     show(report, at.as_json, lambda out: _say_report(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
@@ -79,7 +79,7 @@ def adopt(
         raise typer.Exit(NEGATIVE)
 
 
-def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
+def _load_adoption() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
     """Load the bridge's adoption by its entry point, because the node must not import Dagster."""
     from importlib.metadata import entry_points
 

@@ -123,15 +123,20 @@ def offer(
         raise ConfigError("these options belong to a new offer: name its file or asset, too")
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if source:
-        columns = dict(_parts("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
+        columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
         form = OfferForm(
-            (name or Path(source).stem).lower(), file, asset, columns, _values(value or []), without or []
+            (name or Path(source).stem).lower(),
+            file,
+            asset,
+            columns,
+            _parse_value_mappings(value or []),
+            without or [],
         )
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
-        _change(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
+        _withdraw_or_accept_loss(at, client, withdraw.lower(), accept_loss.lower(), yes=yes)
     elif question:
         _show(at, client, _question(client, question))
     elif let_go:
@@ -140,19 +145,19 @@ def offer(
         _list(at, client, limit)
 
 
-def _parts(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
+def _split_option(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
     parts = re.fullmatch(pattern, text, re.DOTALL)
     if parts is None:
         raise ConfigError(f"{name} {text}: write {form}")
     return parts[1], parts[2]
 
 
-def _values(texts: list[str]) -> dict[str, dict[str, str]]:
+def _parse_value_mappings(texts: list[str]) -> dict[str, dict[str, str]]:
     values: dict[str, dict[str, str]] = {}
     for text in texts:
-        name, pair = _parts("--value", "NAME:YOURS=THEIRS, as in sex:F=female", "(.+?):(.*=.*)", text)
+        name, pair = _split_option("--value", "NAME:YOURS=THEIRS, as in sex:F=female", "(.+?):(.*=.*)", text)
         # The sign in a value such as >=65 divides nothing.
-        own, agreed = _parts("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
+        own, agreed = _split_option("--value", "NAME:YOURS=THEIRS", "(.*?)(?<![<>])=(.*)", pair)
         values.setdefault(name, {})[own] = agreed
     return values
 
@@ -221,7 +226,9 @@ def _require_accepted(at: CommonOptions, risk: str) -> None:
     require_yes(f"{risk} Accept that, on record?")
 
 
-def _change(at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool) -> None:
+def _withdraw_or_accept_loss(
+    at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool
+) -> None:
     from comity.node.client import pool_client
     from comity.node.client.pool_forms import OfferChange
 
@@ -257,7 +264,7 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
                 minute(asked.at),
                 asked.asker,
                 _state_in_list(asked),
-                _cut(asked.sql),
+                _shorten_sql(asked.sql),
             )
             for asked in questions
         )
@@ -276,7 +283,7 @@ def _state_in_list(asked: QuestionEntry) -> str:
     return asked.state or "not asked"
 
 
-def _cut(sql: str) -> str:
+def _shorten_sql(sql: str) -> str:
     line = " ".join(sql.split())
     return line if len(line) <= SQL_SHOWN else f"{line[:SQL_SHOWN]}..."
 
@@ -332,7 +339,7 @@ def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credentia
     if not asked.answer:
         raise ConfigError("this organization has no answer to that question")
     if not yes:
-        _require_accepted(at, f"{asked.asker} has asked {_cut(asked.sql)!r}. {_RISK_OF_LEAVE}")
+        _require_accepted(at, f"{asked.asker} has asked {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}")
     hand = replace(at, coalition=asked.coalition).hand()
     body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
     record = hand.holder(key, hand.credential(credential)).write(

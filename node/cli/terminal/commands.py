@@ -53,7 +53,7 @@ def command(
     listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def add(function: Callable[P, None]) -> Callable[P, None]:
-        run = _reported(_in_each(function) if in_each else function)
+        run = _with_options_and_errors(_in_each(function) if in_each else function)
         group.command(name, epilog=f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}")(run)
         return run
 
@@ -200,7 +200,7 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
     return cast("Callable[P, None]", run)
 
 
-def _reported(command: Callable[P, None]) -> Callable[P, None]:
+def _with_options_and_errors(command: Callable[P, None]) -> Callable[P, None]:
     """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
     function: Callable[..., None] = command
     none = (None, dict[str, inspect.Parameter]())

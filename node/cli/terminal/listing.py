@@ -60,11 +60,11 @@ def page_of(at: ListOptions, name: ListName) -> Listed:
             break
         page = reader.listed(name, replace(chosen, before=page.next))
     if not page.rows:
-        warn(_unknown_words(at, name, chosen), strict=False)
+        warn(_unknown_filter_warnings(at, name, chosen), strict=False)
     return page
 
 
-def _unknown_words(at: ListOptions, name: ListName, chosen: Selection) -> list[str]:
+def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: Selection) -> list[str]:
     """Warnings about options that match no entry because nothing here has that name."""
     if chosen == replace(chosen, asset="", data_class="", person="", member=""):
         return []
