@@ -101,7 +101,7 @@ class PermittedCall:
         before = decided.answer
         if before.intent and (
             (may_have_waited and not await self._in_core(self._is_current, decided.form, before.intent))
-            or (await self._voted(before, None)).outputs != before.outputs
+            or (await self._await_votes(before, None)).outputs != before.outputs
         ):
             raise OutdatedError
 
@@ -115,7 +115,7 @@ class PermittedCall:
         for earlier in await self._in_core(self._reusable_requests):
             reopened = await self._in_core(self._reopened, earlier, tables, context)
             if reopened is not None and reopened[0].answer.outcome in PERMITTED:
-                answer = await self._voted(reopened[0].answer, None)
+                answer = await self._await_votes(reopened[0].answer, None)
                 if answer.outcome in PERMITTED:
                     request.intents, request.opens = [answer.intent], earlier.id == request.id
                     return Permitted(reopened[0].form, answer), reopened[1]
@@ -184,9 +184,9 @@ class PermittedCall:
             requests_of(core).save(request)
             return answer
 
-        return await self._voted(await self._in_core(filed), ends)
+        return await self._await_votes(await self._in_core(filed), ends)
 
-    async def _voted(self, answer: StepAnswer, ends: float | None) -> StepAnswer:
+    async def _await_votes(self, answer: StepAnswer, ends: float | None) -> StepAnswer:
         """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
         if not answer.intent:
             return answer

@@ -51,7 +51,7 @@ BURST_S: Final = 5.0
 """The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
 
 
-def _delete(extracts: Path, name: str = "") -> None:
+def _delete_extract_folders(extracts: Path, name: str = "") -> None:
     """Delete the extracts of one runner, or of all if `name` is empty, on disk and in memory."""
     shutil.rmtree(extracts / name, ignore_errors=True)
     with suppress(ConfigError, OSError):
@@ -70,7 +70,7 @@ class _Runner:
     def close(self) -> None:
         self.program.close()
         folder = Path(self.settings.folder)
-        _delete(folder.parent, folder.name)
+        _delete_extract_folders(folder.parent, folder.name)
 
     def ask(self, job: Job) -> Done:
         """Have the program do a job, in a thread of trio. The program is told if the task is cancelled."""
@@ -113,7 +113,7 @@ class Runners:
 
     async def run(self) -> None:
         """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
-        _delete(self._folder)
+        _delete_extract_folders(self._folder)
         try:
             await trio.sleep_forever()
         finally:

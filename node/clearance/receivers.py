@@ -54,13 +54,17 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
                 )
 
 
-def _lacked(request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]) -> Iterator[UnmetCondition]:
+def _unmet_releases(
+    request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]
+) -> Iterator[UnmetCondition]:
     for core, version, reader, lacks in request.lacks:
-        for cause in copy_lacks(version.body, reader, part(lacks), _name_for(request, core, version)):
+        for cause in copy_lacks(
+            version.body, reader, part(lacks), _coalition_name_for_hint(request, core, version)
+        ):
             yield UnmetCondition(cause, core, version.body.asset)
 
 
-def _name_for(request: Request[Use], core: CoalitionCore, version: VersionRecord) -> str:
+def _coalition_name_for_hint(request: Request[Use], core: CoalitionCore, version: VersionRecord) -> str:
     """The coalition's name for a command, unless only the receiver's coalition has releases."""
     shared = [holder for holder, _ in sharing(core, version, request.receiver)]
     others = (holder for holder, _ in with_twins(core, version) if holder not in shared)
@@ -69,7 +73,7 @@ def _name_for(request: Request[Use], core: CoalitionCore, version: VersionRecord
 
 
 def a_release_covers_it(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _lacked(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
+    return _unmet_releases(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
 
 
 def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -80,14 +84,14 @@ def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
             approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version)
         )
 
-    yield from _lacked(request, of_asset)
+    yield from _unmet_releases(request, of_asset)
     for core, version, _, lacks in request.lacks:
         for cause in approvers_waiting(core, lacks.approvals):
             yield UnmetCondition(cause, None, version.body.asset)
 
 
 def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _lacked(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
+    return _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
 
 
 def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -106,12 +110,14 @@ def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, answer in request.versions:
         if not is_answer(answer.body.asset):
             continue
-        reason = _why_not_for(core, answer, request.receiver) or why_outdated(core, answer, request.receiver)
+        reason = _why_answer_is_withheld(core, answer, request.receiver) or why_outdated(
+            core, answer, request.receiver
+        )
         if reason:
             yield UnmetCondition(TermForm("copy_outdated", message=reason), None, answer.body.asset)
 
 
-def _why_not_for(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
+def _why_answer_is_withheld(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
     for holder, twin in with_twins(core, answer):
         question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
         if question is None or offer is None:
@@ -133,7 +139,7 @@ def _version_needs(lacks: ReleaseNeeds) -> ReleaseNeeds:
 
 
 def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _lacked(request, _version_needs)
+    return _unmet_releases(request, _version_needs)
 
 
 def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -167,7 +173,7 @@ def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield UnmetCondition(TermForm("copy_not_approved", message=text), core, result.body.asset)
     for lack in request.lacks if request.results else ():
         unapproved = _version_needs(lack.lacking)
-        if unapproved and not _was_approved(lack):
+        if unapproved and not _was_approved_when_copied(lack):
             for cause in copy_lacks(lack.made.body, lack.reader, unapproved):
                 yield UnmetCondition(cause, lack.core, lack.made.body.asset)
 
@@ -180,7 +186,7 @@ def _times_copied(core: CoalitionCore, version: VersionRecord, receiver: str) ->
     return [copy.header.at for copy in copies if copy is not None]
 
 
-def _was_approved(lack: MissingReleases) -> bool:
+def _was_approved_when_copied(lack: MissingReleases) -> bool:
     core, result, reader, _ = lack
     times = _times_copied(core, result, reader)
     return any(

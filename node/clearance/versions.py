@@ -45,7 +45,7 @@ def lineage_holds(request: Request[Use]) -> Iterator[UnmetCondition]:
         yield UnmetCondition(cause_form(finding.cause), core, version.body.asset)
 
 
-def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[UnmetCondition]:
+def _unmet_by_reports(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterator[UnmetCondition]:
     for (core, version), finding in request.findings:
         if is_meant(finding.cause.code):
             yield UnmetCondition(cause_form(finding.cause), core, version.body.asset)
@@ -53,15 +53,15 @@ def _reported(request: Request[Use], is_meant: Callable[[str], bool]) -> Iterato
 
 def is_not_out_of_date(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No withdrawal has reached a version."""
-    return _reported(request, lambda code: code == OUT_OF_DATE)
+    return _unmet_by_reports(request, lambda code: code == OUT_OF_DATE)
 
 
 def is_not_invalidated(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _reported(request, lambda code: code not in (OUT_OF_DATE, _CHECK_FAILED))
+    return _unmet_by_reports(request, lambda code: code not in (OUT_OF_DATE, _CHECK_FAILED))
 
 
 def no_check_has_failed(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _reported(request, lambda code: code == _CHECK_FAILED)
+    return _unmet_by_reports(request, lambda code: code == _CHECK_FAILED)
 
 
 def rules_withhold_no_more(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -78,11 +78,11 @@ def no_coalition_is_skipped(request: Request[Use]) -> Iterator[UnmetCondition]:
         for other in core.coalitions.present():
             if other.coalition in deciding:
                 continue
-            if reason := _why_needed(other, core, version):
+            if reason := _why_coalition_must_decide(other, core, version):
                 yield UnmetCondition(TermForm("copy_outdated", message=reason), other, version.body.asset)
 
 
-def _why_needed(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
+def _why_coalition_must_decide(other: CoalitionCore, core: CoalitionCore, version: VersionRecord) -> str:
     """Why a version of one coalition needs the decision of another one, which has no record of it.
 
     Empty unless `other` governs the asset. Then a restore may have lost its record, or it has releases, or its rules

@@ -37,8 +37,8 @@ class Observed:
 
     def covers(self, asset: str) -> bool:
         """Whether an asset is in audit mode. `asset` is a whole id."""
-        matching = (rule for rule in reversed(self.patterns) if pattern_matches(_bare(rule), asset))
-        return not _ends(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
+        matching = (rule for rule in reversed(self.patterns) if pattern_matches(_pattern_of(rule), asset))
+        return not _is_exception(next(matching, _NOT)) and (self.wish is None or self.wish.covers(asset))
 
     def under(self, governed: Collection[str]) -> tuple[tuple[str, ...], int]:
         """The patterns that overlap those of a coalition's policies, and the number of the others."""
@@ -46,11 +46,11 @@ class Observed:
         named = tuple(
             rule
             for rule in self.patterns
-            if (bare := _bare(rule)) in governed
+            if (bare := _pattern_of(rule)) in governed
             or any(patterns_overlap(bare, pattern) for pattern in (governed if "*" in bare else wild))
         )
-        others = {rule for rule in self.patterns if not _ends(rule)}.difference(named)
-        return () if all(map(_ends, named)) else named, len(others)
+        others = {rule for rule in self.patterns if not _is_exception(rule)}.difference(named)
+        return () if all(map(_is_exception, named)) else named, len(others)
 
     def in_lower_case(self) -> Observed:
         return Observed(tuple(map(str.lower, self.patterns)), self.wish and self.wish.in_lower_case())
@@ -65,41 +65,50 @@ class Observed:
         """The patterns for people."""
         text = ""
         for before, pattern in zip(("", *self.patterns), self.patterns, strict=False):
-            between = "" if not text else "; also " if _ends(before) and not _ends(pattern) else ", "
-            text += between + (f"except {_bare(pattern)}" if _ends(pattern) else pattern)
+            between = (
+                ""
+                if not text
+                else "; also "
+                if _is_exception(before) and not _is_exception(pattern)
+                else ", "
+            )
+            text += between + (f"except {_pattern_of(pattern)}" if _is_exception(pattern) else pattern)
         return text
 
     def _with_rule(self, rule: str) -> Observed:
         """The same with a later rule, beside the rules that it changes. Rules without an effect are left out."""
-        pattern = _bare(rule)
-        rules = [old for old in self.patterns if not pattern_within(_bare(old), pattern)]
+        pattern = _pattern_of(rule)
+        rules = [old for old in self.patterns if not pattern_within(_pattern_of(old), pattern)]
         against = [
             index
             for index, old in enumerate(rules)
-            if _ends(old) != _ends(rule) and patterns_overlap(_bare(old), pattern)
+            if _is_exception(old) != _is_exception(rule) and patterns_overlap(_pattern_of(old), pattern)
         ]
         place = against[-1] + 1 if against else 0
         if not any(
-            _ends(old) == _ends(rule) and pattern_within(pattern, _bare(old)) for old in rules[place:]
+            _is_exception(old) == _is_exception(rule) and pattern_within(pattern, _pattern_of(old))
+            for old in rules[place:]
         ):
             # The rules from here on do not contradict it, so it can stand with those of its kind.
-            while place < len(rules) and _ends(rules[place]) != _ends(rule):
+            while place < len(rules) and _is_exception(rules[place]) != _is_exception(rule):
                 place += 1
-            while place < len(rules) and _ends(rules[place]) == _ends(rule):
+            while place < len(rules) and _is_exception(rules[place]) == _is_exception(rule):
                 place += 1
             rules.insert(place, rule)
         kept: list[str] = []
         for new in rules:
-            if not _ends(new) or any(not _ends(old) and patterns_overlap(old, _bare(new)) for old in kept):
+            if not _is_exception(new) or any(
+                not _is_exception(old) and patterns_overlap(old, _pattern_of(new)) for old in kept
+            ):
                 kept.append(new)
         return Observed(tuple(kept))
 
 
-def _ends(rule: str) -> bool:
+def _is_exception(rule: str) -> bool:
     return rule.startswith(_NOT)
 
 
-def _bare(rule: str) -> str:
+def _pattern_of(rule: str) -> str:
     return rule.removeprefix(_NOT)
 
 

@@ -60,7 +60,7 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
             "look_refused", "a look is recorded only when rows are shown: use `comity release show`", 409
         )
     if kind == "epoch":
-        return _adopt(core, record)
+        return _take_epoch(core, record)
     if kind == "commit" and any(map(core.holdings.knows_epoch, record.header.subject)):
         # A quorum may have committed an epoch in other records than those that this node holds.
         return {"record": record.id.hex(), "kind": kind, "new": False, "told": []}
@@ -121,7 +121,7 @@ def audience(core: CoalitionCore, record: SignedRecord) -> tuple[str, ...]:
     return tuple(sorted({s.member for s in subjects if s is not None} & set(others)))
 
 
-def _adopt(core: CoalitionCore, record: SignedRecord) -> TakenRecord:
+def _take_epoch(core: CoalitionCore, record: SignedRecord) -> TakenRecord:
     try:
         new = core.take_epoch(record)
     except (VerificationError, DecodeError) as exc:

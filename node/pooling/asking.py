@@ -73,7 +73,7 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     sites = tuple(sorted(set(form.sites or offering)))
     body = Question(NO_SALT, form.table, terms, form.sql, purpose, credential.id, sites, now + QUESTION_S_MAX)
     earlier = questions(core, since=now + LEFT_S_MIN - QUESTION_S_MAX, asker=core.identity.member)
-    question = next((asked for asked in earlier if _serves(asked.body, body)), None)
+    question = next((asked for asked in earlier if _covers_question(asked.body, body)), None)
     try:
         question = question or core.identity.author.write_verified(core.holdings.directory, body, now)
     except (LocalProtocolError, DecodeError) as exc:
@@ -86,7 +86,7 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     return question
 
 
-def _serves(earlier: Question, new: Question) -> bool:
+def _covers_question(earlier: Question, new: Question) -> bool:
     fields = ("terms", "sql", "purpose", "credential")
     if any(getattr(earlier, name) != getattr(new, name) for name in fields):
         return False
@@ -120,13 +120,13 @@ async def collect(service: Service, site: Site, question: QuestionRecord, form: 
         return SiteAnswer("offline")
     reply = min(replies, key=lambda reply: _BEST_FIRST.index(reply.state))
     if (reply.state, reply.reason) == ("waits", ""):
-        return SiteAnswer("waits", await service.call(_usual_wait, core, question, form.site))
+        return SiteAnswer("waits", await service.call(_likely_wait_reason, core, question, form.site))
     if reply.state != "answered":
         return SiteAnswer(reply.state, visible(reply.reason))
     return await service.call(_admit_answer, core, question, form, reply)
 
 
-def _usual_wait(core: CoalitionCore, question: QuestionRecord, site: str) -> str:
+def _likely_wait_reason(core: CoalitionCore, question: QuestionRecord, site: str) -> str:
     """A site does not say why it waits. Its offer may."""
     approvals = approvals_under(core.holdings, offers_of(core.holdings, question.body.table).get(site))
     return (

@@ -171,7 +171,7 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     core.coalitions.require_open([asset])
     if core.observed().covers(asset):
         raise refused(f"{asset} is in audit mode, so its rules would not apply", "stop audit mode for it")
-    table = _versions(core, asset) if form.asset else None
+    table = _own_usable_table(core, asset) if form.asset else None
     stamp = sha256(encode([asset, table.ids() if table is not None else _file_state(Path(form.file))]))
     data_keys.make_secret(home)
     return OfferedData(
@@ -187,7 +187,7 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     )
 
 
-def _versions(core: CoalitionCore, asset: str) -> Table:
+def _own_usable_table(core: CoalitionCore, asset: str) -> Table:
     if member_of(asset) != core.identity.member:
         raise refused(f"{asset} is a partner's asset, and a site offers only its own")
     table = newest_table(core, asset, PRODUCTION)

@@ -100,7 +100,7 @@ def explain_step(
         except Refused as exc:
             if exc.code != "input_without_lineage":
                 raise
-            return _waiting(exc, "the input first: ")
+            return _deferral_for(exc, "the input first: ")
         return replace(
             _answer(deciding, case, explain(case), reachable),
             tier=case.granted.tier,
@@ -119,14 +119,14 @@ def explain_step(
     except Refused as exc:
         if exc.code not in _WAITING:
             raise
-        return _waiting(exc)
+        return _deferral_for(exc)
     answer = _joint_explanation(forms, [explained(decider, share) for decider, share in forms.items()])
     # A trial of a draft says what its rules would decide.
     if answer.outcome in PERMITTED and core in core.coalitions:
         try:
             require_lists_of_step(core, form, (term for out in answer.outputs for term in out.obligations))
         except Refused as exc:
-            return _waiting(exc)
+            return _deferral_for(exc)
     return answer
 
 
@@ -290,12 +290,14 @@ def _answer(
     needs = in_words(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(
         outcome=outcome,
-        outputs=with_ended(core, _permitted(case, judgement), case.intent.body.classes, {}),
+        outputs=with_ended(core, _permitted_outputs(case, judgement), case.intent.body.classes, {}),
         causes=[*causes, *reach.causes],
         needs=[*needs, *reach.needs],
         lifts=[in_words(map(need_form, lift)) for lift in explanation.lifts],
         lifted=[
-            _permitted(case, judge(replace(case, granted=merge_assumed(case.granted, supposing(lift)))))
+            _permitted_outputs(
+                case, judge(replace(case, granted=merge_assumed(case.granted, supposing(lift))))
+            )
             for lift in explanation.lifts
         ],
         warnings=[
@@ -315,7 +317,7 @@ def _answer(
     )
 
 
-def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput]:
+def _permitted_outputs(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput]:
     classes = () if isinstance(judgement, Fault) else judgement.classes
     claims = [
         Claim(
@@ -373,7 +375,7 @@ def _joint_explanation(
     lifted = met_outputs(asked, [part.lifted[0] if part.lifted else part.outputs for part in answers])
     return replace(
         answers[0],
-        outcome=_outcome(answers, outputs, is_whole=len(outputs) == len(set[Place]().union(*asked))),
+        outcome=_joint_outcome(answers, outputs, is_whole=len(outputs) == len(set[Place]().union(*asked))),
         outputs=outputs,
         causes=distinct(cause for part in answers for cause in part.causes),
         needs=distinct(need for part in answers for need in part.needs),
@@ -387,12 +389,12 @@ def _joint_explanation(
     )
 
 
-def _waiting(refusal: Refused, advice: str = "") -> ExplainAnswer:
+def _deferral_for(refusal: Refused, advice: str = "") -> ExplainAnswer:
     cause = TermForm(refusal.code, message=refusal.message)
     return ExplainAnswer("defer", causes=[cause], needs=[TermForm("input", message=advice + refusal.hint)])
 
 
-def _outcome(
+def _joint_outcome(
     answers: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
 ) -> StepOutcome:
     outcomes = {answer.outcome for answer in answers}

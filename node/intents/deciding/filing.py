@@ -141,7 +141,7 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
             continue
         if is_same_step:
             return row.intent
-        if row.run not in form.resumes and not _could_ask(core, drafted, tracked.intent):
+        if row.run not in form.resumes and not _has_covering_ticket(core, drafted, tracked.intent):
             continue
         if tracked.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
             continue
@@ -169,7 +169,7 @@ def _may_get_more(
     return any(core.holdings.about(source) for source in left if source)
 
 
-def _could_ask(core: CoalitionCore, drafted: Draft, other: AnyRecord) -> bool:
+def _has_covering_ticket(core: CoalitionCore, drafted: Draft, other: AnyRecord) -> bool:
     """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
 
     Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
@@ -191,7 +191,7 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
     """
     if not form.goes_on:
         return None
-    wanted = _asked_by(decode_body(drafted.intent))
+    wanted = _work_identity(decode_body(drafted.intent))
     # Other ids belong to no run, and the store could not look for them.
     runs = [run[:RUN_CHARS] for run in form.goes_on if run.isprintable()]
     intents = [row.intent for run in runs for row in core.store.intents(run=run, step=form.step)]
@@ -199,7 +199,11 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
     begun: dict[bytes, int] = {}
     for intent in intents:
         tracked = core.requester.tracked(intent)
-        if tracked is None or tracked.standing_permit is None or _asked_by(tracked.intent.body) != wanted:
+        if (
+            tracked is None
+            or tracked.standing_permit is None
+            or _work_identity(tracked.intent.body) != wanted
+        ):
             continue
         about = core.holdings.under(tracked.standing_permit.id)
         starts = [r.header.at for r in about if isinstance(r.body, Start) and r.body.run.run in runs]
@@ -208,7 +212,7 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
     return max(begun, key=begun.__getitem__, default=None)
 
 
-def _asked_by(intent: Any) -> tuple[object, ...]:
+def _work_identity(intent: Any) -> tuple[object, ...]:
     sources = sources_named(intent.classes)
     return intent.run.step, intent.code.digest, sources, intent.credential, intent.purpose
 

@@ -80,14 +80,14 @@ def answer_of(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAnsw
     goes_on, waits = outcome in PERMITTED, outcome in UNSETTLED
     return replace(
         answers[0],
-        intent=answers[0].intent if goes_on else _leading(answers, outcome)[0].intent,
+        intent=answers[0].intent if goes_on else _decisive_answers(answers, outcome)[0].intent,
         outcome=outcome,
         outputs=list(permitted.values()) if goes_on else [],
         permit="",
         expires=0,
         causes=_causes(answers, outcome),
         needs=distinct(need for answer in answers for need in answer.needs) if waits else [],
-        votes=_votes(answers),
+        votes=_lowest_votes(answers),
         left_waiting=[SlotForm(*place) for place in sorted(waiting)] if goes_on else [],
         left_out=[out for answer in answers for out in answer.left_out] if by_asset or not waits else [],
         attest=not goes_on and any(answer.attest for answer in answers),
@@ -150,7 +150,7 @@ def _outcome(
     return "execute" if is_whole and is_unrestricted else "restrict"
 
 
-def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
+def _decisive_answers(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
     """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
     leading = [answer for answer in answers if (answer.outcome in UNSETTLED) == (outcome in UNSETTLED)]
     if outcome == "refuse":
@@ -160,7 +160,7 @@ def _leading(answers: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[St
 
 def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
     """The causes of the coalitions whose answers have led to an outcome."""
-    causes = distinct(cause for answer in _leading(answers, outcome) for cause in answer.causes)
+    causes = distinct(cause for answer in _decisive_answers(answers, outcome) for cause in answer.causes)
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
     judged = [cause for cause in causes if cause != WITHDRAWN]
     if outcome != "refuse":
@@ -171,7 +171,7 @@ def _causes(answers: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermFor
     return [*(judged or causes), cause_form(Cause(code="extent_empty"))]
 
 
-def _votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
+def _lowest_votes(answers: Sequence[StepAnswer]) -> dict[str, str]:
     """For each member its lowest vote in any coalition. A missing vote is the lowest."""
 
     def rank(vote: str) -> int:

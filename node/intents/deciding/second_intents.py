@@ -39,7 +39,7 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
         raise Refused("form_invalid", "follows: that intent has other outputs", 422)
     if not dict(first).keys() >= {part.core for part in parts}:
-        raise _changed("another coalition decides on the step now")
+        raise _rerun_refusal("another coalition decides on the step now")
     read = {slot for linked in first for slots in crossed_by(*linked).values() for slot in slots}
     read |= {
         (core.identity.member, group.asset, item.partition, item.generation)
@@ -48,14 +48,14 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     }
     for share in (part.form for part in parts if isinstance(part.form, Share)):
         for _, asset, _, _ in sorted({slot for slots in share.crossed.values() for slot in slots} - read):
-            raise _changed(f"{asset} has got a new version since the step read it")
+            raise _rerun_refusal(f"{asset} has got a new version since the step read it")
     coalition, intent = first[0]
     if (row := coalition.store.intent(intent)) is not None:
         state = replace(decode_state(row.state), later_copies=form.column_copies)
         coalition.store.save_intent(replace(row, state=state.encoded()))
 
 
-def _changed(why: str) -> Refused:
+def _rerun_refusal(why: str) -> Refused:
     return Refused("input_without_lineage", why, 409, "run the step again")
 
 

@@ -53,14 +53,14 @@ def realm_foreseen(core: CoalitionCore, credential: str, ticket: str) -> str:
         return credential
     named = None
     with contextlib.suppress(Refused):
-        named = id_in_form(credential, "credential") if credential else _signed_under(core, ticket)
+        named = id_in_form(credential, "credential") if credential else _credential_of_ticket(core, ticket)
     if named is None:
         return usual_realm(core)
     record = core.coalitions.holder(named, core).holdings.get(named, Credential)
     return usual_realm(core) if record is None else realm_under(record.body)
 
 
-def _tickets(text: str) -> list[SignedRecord]:
+def _decode_tickets(text: str) -> list[SignedRecord]:
     try:
         data = base64.b64decode(text, validate=True)
         if len(data) > RECORD_BYTES_MAX:
@@ -72,11 +72,11 @@ def _tickets(text: str) -> list[SignedRecord]:
 
 def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
     """The ticket for a coalition among those of a run, or else the first."""
-    tickets = _tickets(text) if text else []
+    tickets = _decode_tickets(text) if text else []
     return min(tickets, key=lambda ticket: ticket.header.coalition != core.coalition, default=None)
 
 
-def _signed_under(core: CoalitionCore, text: str) -> bytes | None:
+def _credential_of_ticket(core: CoalitionCore, text: str) -> bytes | None:
     ticket = _ticket_for(core, text)
     return ticket.header.authority if ticket is not None else None
 
@@ -119,7 +119,7 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
     Raises:
         Refused: `credential_missing`, `credential_unknown`, `restore_unconfirmed`.
     """
-    wanted = _signed_under(core, form.ticket)
+    wanted = _credential_of_ticket(core, form.ticket)
     if form.credential:
         wanted = _credential_named(core, form.credential)
     wanted = defaults.credential if wanted is None else _counterpart(core, wanted)
@@ -129,8 +129,8 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
             "the step names no credential and this node has no automation credential for production"
             + _in_coalition(core),
             422,
-            f"issue one: comity credential issue{_option(core)} --kind automation --node-key --subject NAME --class"
-            " CLASS; a run of a preview has to name the preview's credential",
+            f"issue one: comity credential issue{_coalition_option(core)} --kind automation --node-key --subject NAME"
+            " --class CLASS; a run of a preview has to name the preview's credential",
         )
     record = core.holdings.get(wanted, Credential)
     if record is None:
@@ -179,7 +179,7 @@ def _issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str
     """The command that gives the holder of a credential one in a coalition. Without a pattern it would cover all."""
     body, realm = like.body, realm_under(like.body)
     words = [
-        f"comity credential issue{_option(core)} --subject {word(body.subject)} --kind {body.subject_kind}",
+        f"comity credential issue{_coalition_option(core)} --subject {word(body.subject)} --kind {body.subject_kind}",
         "--class CLASS",
         "--node-key" if body.key == core.identity.author.signer.public else "--public FILE",
         "--read PATTERN" if body.subject_kind == "agent" else "--asset PATTERN",
@@ -195,7 +195,7 @@ def _in_coalition(core: CoalitionCore) -> str:
     return f" in {core.name}" if core.coalitions.are_several else ""
 
 
-def _option(core: CoalitionCore) -> str:
+def _coalition_option(core: CoalitionCore) -> str:
     return f" --coalition {word(core.name)}" if core.coalitions.are_several else ""
 
 
@@ -210,6 +210,7 @@ def _credential_named(core: CoalitionCore, text: str) -> bytes:
             "credential_missing",
             f"this node has no credential in force for {text!r:.80}{_in_coalition(core)}",
             422,
-            f"the preview has ended or was never started: comity preview start {name}{_option(core)} --class CLASS",
+            f"the preview has ended or was never started: comity preview start {name}{_coalition_option(core)}"
+            " --class CLASS",
         )
     return credential

@@ -111,7 +111,11 @@ class _StepCrossings:
         crossed: dict[bytes, tuple[Slot, ...]] = {}
         vouchable: set[bytes] = set()
         for asset, output in outputs.items():
-            data = [batch for name in sorted(output.inputs) for batch in self._crossing(core, name, asset)]
+            data = [
+                batch
+                for name in sorted(output.inputs)
+                for batch in self._batches_that_cross(core, name, asset)
+            ]
             data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
             if data:
                 _require_agreed(core, asset, self._purpose, data)
@@ -120,7 +124,7 @@ class _StepCrossings:
                 copies = (copy for copy in copies_counted(core, whole) if copy.asset == asset)
                 notes = with_copied_sources(governance_in(core), output.forms[0].column_notes, copies)
                 crossings[asset] = tuple(
-                    _crossed(core, origin, by_origin[origin], output.forms, notes)
+                    _build_crossing(core, origin, by_origin[origin], output.forms, notes)
                     for origin in sorted(by_origin)
                 )
                 crossed |= {origin: batch.slots for origin, batch in by_origin.items()}
@@ -149,7 +153,7 @@ class _StepCrossings:
             if (core in version.records if version is not None else not (is_made and entry.partition))
         ]
 
-    def _crossing(self, core: CoalitionCore, asset: str, output: str) -> list[_Batch]:
+    def _batches_that_cross(self, core: CoalitionCore, asset: str, output: str) -> list[_Batch]:
         """The versions of an input that cross into a coalition."""
         if _is_of_partner(core, asset):
             return []
@@ -164,7 +168,9 @@ class _StepCrossings:
                 alike.setdefault(encode([data.state, classes, data.marked, data.vouched or 0]), []).append(
                     data
                 )
-            self._inputs[core, asset] = [batch for group in alike.values() for batch in _joined(group)]
+            self._inputs[core, asset] = [
+                batch for group in alike.values() for batch in _join_alike_versions(group)
+            ]
         return self._inputs[core, asset]
 
     def _require_sound(self, version: Version, output: str) -> None:
@@ -187,7 +193,10 @@ class _StepCrossings:
             if any(core in outputs[name].deciders for name in crossing):
                 for asset, data in _foreseen_outputs(core, share, defaults_in(core, defaults)):
                     by_asset.setdefault(asset, []).append(data)
-        before, self._parents = self._parents, {n: _merged(by_asset[n]) for n in crossing & by_asset.keys()}
+        before, self._parents = (
+            self._parents,
+            {n: _merge_across_coalitions(by_asset[n]) for n in crossing & by_asset.keys()},
+        )
         return self._parents != before
 
 
@@ -203,7 +212,7 @@ def _is_of_partner(core: CoalitionCore, asset: str) -> bool:
     return is_others and governance_in(core).governs(asset)
 
 
-def _joined(alike: list[_Batch]) -> Iterator[_Batch]:
+def _join_alike_versions(alike: list[_Batch]) -> Iterator[_Batch]:
     """Versions that are alike as one crossing, or as several if one voucher cannot cover them all."""
     most = VOUCHED_MAX if alike[0].vouched else len(alike)
     alike = sorted(alike, key=lambda batch: batch.slots)
@@ -226,11 +235,15 @@ def _batch_of(version: Version, into: CoalitionCore, recognised: Sequence[Coalit
         data = _Batch((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked)
         if core is lower:
             vouched = Vouched(core.coalition, vouched_state(core.holdings, governance, source))
-            # Its columns cross as they are stated, in `_crossed`. Its owners have to agree by their own names.
+            # Its columns cross as they are stated, in `_build_crossing`. Its owners have to agree by their own names.
             named = _translated(into, vouched).data_classes
             data = replace(data, state=msgspec.structs.replace(state, data_classes=named), columns={})
         batches.append(data)
-    data = replace(_merged(batches), vouched=vouched, versions=(version.records[lower].id,) if lower else ())
+    data = replace(
+        _merge_across_coalitions(batches),
+        vouched=vouched,
+        versions=(version.records[lower].id,) if lower else (),
+    )
     owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
     return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
 
@@ -239,7 +252,7 @@ def _translated(core: CoalitionCore, vouched: Vouched) -> GovernanceState:
     return translated(vouched.state, recognitions_in(core)[vouched.coalition], core.holdings.epoch.members)
 
 
-def _examiner(core: CoalitionCore) -> VoucherChecker:
+def _voucher_checker(core: CoalitionCore) -> VoucherChecker:
     return VoucherChecker(core.holdings, governance_in(core), core.identity.member, core.clock.now())
 
 
@@ -249,7 +262,7 @@ def _vouchable(core: CoalitionCore, asset: str, purpose: str, data: Iterable[_Ba
         for lower in core.coalitions.beside(core):
             if batch.vouched is not None and lower.coalition == batch.vouched.coalition:
                 crossing = ToVouch(batch.versions, batch.vouched.state, asset, purpose)
-                if (objection := _examiner(lower).objection(crossing, core.coalition)) is None:
+                if (objection := _voucher_checker(lower).objection(crossing, core.coalition)) is None:
                     yield crossing.entry(core.coalition)
                 else:
                     core.carried.lacks(crossing.entry(core.coalition), objection.cause)
@@ -282,7 +295,7 @@ def _by_class(classed: ColumnsByLabel) -> dict[str, frozenset[bytes]]:
     return by_class
 
 
-def _merged(parts: Sequence[_Batch]) -> _Batch:
+def _merge_across_coalitions(parts: Sequence[_Batch]) -> _Batch:
     """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
     states = [part.state for part in parts]
     state = GovernanceState(
@@ -312,7 +325,7 @@ def _origin(core: CoalitionCore, data: _Batch) -> bytes:
     )
 
 
-def _crossed(
+def _build_crossing(
     core: CoalitionCore,
     origin: bytes,
     data: _Batch,
@@ -399,7 +412,7 @@ def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data
         versions = [version for slot in batch.slots for version in core.coalitions.versions_in(slot)]
         for holder, record in versions:
             held.setdefault(holder, []).append(record.id)
-        asked = [(_examiner(holder), tuple(ids)) for holder, ids in held.items()]
+        asked = [(_voucher_checker(holder), tuple(ids)) for holder, ids in held.items()]
         if all(examiner.not_agreeing(ids, [owner], to) for examiner, ids in asked):
             # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
             for version in versions:

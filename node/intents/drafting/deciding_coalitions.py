@@ -51,7 +51,9 @@ class Version:
         is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
         """
         states, heard_in = self.states(), dict[str, list[CoalitionCore]]()
-        for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
+        for owner in sorted(
+            {owner for core, state in states.items() for owner in _other_owners(core, state)}
+        ):
             member_in = [core for core in states if was_member(core.holdings.chain, owner)]
             if not member_in and any(stands_for(owner, core.coalition) for core in states):
                 # The record in that coalition names the owners themselves.
@@ -74,7 +76,7 @@ def _is_behind_stand_in(owner: str, states: Mapping[CoalitionCore, GovernanceSta
     )
 
 
-def _others(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
+def _other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:
     return (owner for owner in state.owners if owner != core.identity.member)
 
 
@@ -143,7 +145,7 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
         inputs.setdefault(asset, []).append((entry, newest_version(cores, asset, entry.partition, realm)))
     step = Division(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
     present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
-    covering = {asset: _covering(cores, asset, output) for asset, output in step.outputs.items()}
+    covering = {asset: _covering_coalitions(cores, asset, output) for asset, output in step.outputs.items()}
     covered = set[CoalitionCore]().union(*covering.values())
     if covered.isdisjoint(present):
         _require_present(covered, present, "covers the step")
@@ -201,7 +203,7 @@ def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dic
         ) from exc
 
 
-def _covering(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set[CoalitionCore]:
+def _covering_coalitions(cores: Iterable[CoalitionCore], asset: str, output: Output) -> set[CoalitionCore]:
     """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
     return {
         core

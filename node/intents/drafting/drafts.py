@@ -196,11 +196,11 @@ def missing_inputs(
 
 def columns_made(core: CoalitionCore, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
     """All columns that a step may make, as records hold them. None if an output may have any column."""
-    listed = [_declared(core, alike[0]) for alike in _alike(outputs)]
+    listed = [_declared_columns(core, alike[0]) for alike in _group_alike_outputs(outputs)]
     return frozenset(name for columns in listed for name in columns) if all(listed) else None
 
 
-def _alike(outputs: Iterable[OutputForm]) -> Iterator[list[OutputForm]]:
+def _group_alike_outputs(outputs: Iterable[OutputForm]) -> Iterator[list[OutputForm]]:
     """Outputs in a row that have the same origins and belong to one class, such as the partitions of an asset."""
     declarations = attrgetter("asset", "columns", "media_type", "reversible", "external_effect", "reads")
     return (list(alike) for _, alike in groupby(outputs, declarations))
@@ -315,10 +315,16 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
     crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
     sources = sources_of(core, form)
     groups: dict[_ClassKey, list[str]] = {}
-    for alike in _alike(form.outputs):
+    for alike in _group_alike_outputs(form.outputs):
         output = alike[0]
         asset = asset_id(core, output.asset)
-        slot = (asset, _declared(core, output), output.media_type, output.reversible, output.external_effect)
+        slot = (
+            asset,
+            _declared_columns(core, output),
+            output.media_type,
+            output.reversible,
+            output.external_effect,
+        )
         groups.setdefault(slot, []).extend(output.partition for output in alike)
     items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
     try:
@@ -358,7 +364,7 @@ def _origins(core: CoalitionCore, form: StepForm, inputs: Iterable[bytes]) -> di
 
     Records of the first edition cannot name them.
     """
-    naming = [output for output, *_ in _alike(form.outputs) if output.reads is not None]
+    naming = [output for output, *_ in _group_alike_outputs(form.outputs) if output.reads is not None]
     if not naming or core.holdings.edition is Edition.FIRST:
         return {}
     outputs = set(assets_made(core, form).values())
@@ -388,7 +394,7 @@ def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> l
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
-def _declared(core: CoalitionCore, output: OutputForm) -> tuple[str, ...]:
+def _declared_columns(core: CoalitionCore, output: OutputForm) -> tuple[str, ...]:
     """The columns that an output declares. If its definition declares none, signed policy may list them."""
     if output.columns is not None:
         return tuple(map(column_spelled, output.columns))

@@ -96,7 +96,7 @@ class AuditModeCounter:
             }
             by_asset = {
                 asset: [Seen(UNGOVERNED, TermForm(""), unclassed=declared[asset])]
-                for asset in _made_by(core, form)
+                for asset in _output_assets(core, form)
             }
         now, noted, policy = core.clock.now(), core.clock.seconds(), policy_in_force(core)
         read = {asset_id(core, entry.asset) for entry in form.inputs}
@@ -106,11 +106,11 @@ class AuditModeCounter:
         with core.store.batch():
             _note_time(core, now)
             for asset, reasons in by_asset.items():
-                self._is_new(form.run, asset)
+                self._remember_if_new(form.run, asset)
                 known = {row.reason: seen_in(row) for row in core.store.observations(asset)}
                 for seen in reasons:
                     before = known.get(seen.reason, seen)
-                    is_new = self._is_new(form.run, asset, seen.reason)
+                    is_new = self._remember_if_new(form.run, asset, seen.reason)
                     is_new &= before.newest_run != run_digest
                     counted = msgspec.structs.replace(
                         seen,
@@ -126,7 +126,7 @@ class AuditModeCounter:
                     state = msgspec.json.encode(counted)
                     core.store.save_observation(Observation(asset, seen.reason, state, now))
 
-    def _is_new(self, *key: str) -> bool:
+    def _remember_if_new(self, *key: str) -> bool:
         """Whether a reason is new in a run. The retries of a step, and the ops of a graph, find the same again."""
         is_new = key not in self._counted
         self._counted[key] = None
@@ -168,7 +168,7 @@ def _note_time(core: CoalitionCore, now: int) -> None:
     core.store.save_observation(Observation("", ALIVE, b"", now))
 
 
-def _made_by(core: CoalitionCore, form: StepForm) -> list[str]:
+def _output_assets(core: CoalitionCore, form: StepForm) -> list[str]:
     """The assets that a step makes, by their whole ids. Those that no record could name are left out."""
     return sorted({name for name in assets_made(core, form).values() if len(name) <= NAME_BYTES_MAX})
 
@@ -185,11 +185,13 @@ def _reasons_by_asset(
     common = [_missing_input_reason(core, form, *lack) for lack in sorted(missing.items())[:1]]
     judged: dict[str, list[Seen]] = {}
     try:
-        judged = _judged(core, form, defaults, reachable, supposed, common)
+        judged = _judge_assets(core, form, defaults, reachable, supposed, common)
         kept = [replace(output, reversible=True, isolates=True) for output in form.outputs]
         if kept != form.outputs and any(seen.cause.code for reasons in judged.values() for seen in reasons):
             with contextlib.suppress(Refused):
-                other = _judged(core, replace(form, outputs=kept), defaults, reachable, supposed, common)
+                other = _judge_assets(
+                    core, replace(form, outputs=kept), defaults, reachable, supposed, common
+                )
                 judged = {asset: _with_advice(reasons, other[asset]) for asset, reasons in judged.items()}
     except Refused as exc:
         outcome = "defer" if exc.code in WAITING else "refuse"
@@ -197,7 +199,7 @@ def _reasons_by_asset(
         common.append(Seen(outcome, cause, hint=exc.hint[:WORDS_MAX]))
     inputs = sorted(observed)[:INPUTS_KEPT_MAX]
     in_own_store = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
-    made_from = {name: _made_from(core, form, name) for name in inputs}
+    made_from = {name: _outputs_derived_from(core, form, name) for name in inputs}
     return {
         asset: [
             msgspec.structs.replace(
@@ -208,11 +210,11 @@ def _reasons_by_asset(
             )
             for seen in judged.get(asset, common)
         ]
-        for asset in _made_by(core, form)
+        for asset in _output_assets(core, form)
     }
 
 
-def _made_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
+def _outputs_derived_from(core: CoalitionCore, form: StepForm, name: str) -> set[str]:
     """The assets of a step that are made from an input, also through other assets of the step."""
     readers: defaultdict[str, set[str]] = defaultdict(set)
     for output in form.outputs:
@@ -247,7 +249,7 @@ def _with_advice(reasons: list[Seen], in_versions: list[Seen]) -> list[Seen]:
     return [seen if seen.reason in left else msgspec.structs.replace(seen, hint=_STORE) for seen in reasons]
 
 
-def _judged(
+def _judge_assets(
     core: CoalitionCore,
     form: StepForm,
     defaults: Defaults,

@@ -74,14 +74,16 @@ def remember(
         withdraw_unwanted(core, whose, before - now)
         return ""
     since = known.since if known is not None else core.clock.now()
-    same = _sameness(form, answered)
+    same = _waiting_digest(form, answered)
     other = _waits_for_the_same(core, form, same, since, known) if form.recurring else ""
     if other:
         store_of_runs(core).forget_run(form.run)
         withdraw_unwanted(core, whose, before | now)
         return other
     realm = realm_foreseen(core, form.credential, form.ticket)
-    steps = [_step(core, unit, reply, realm) for unit, reply in answered if reply.outcome != "ungoverned"]
+    steps = [
+        _held_step(core, unit, reply, realm) for unit, reply in answered if reply.outcome != "ungoverned"
+    ]
     makes = {asset_id(core, output.asset) for unit in (*form.steps, *form.later) for output in unit.outputs}
     # Somebody may sign while the run is asked for without a ticket.
     ticket = known.ticket if known is not None and len(known.ticket) > len(form.ticket) else ""
@@ -192,7 +194,7 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     return withdrawn
 
 
-def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
+def _waiting_digest(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) -> bytes:
     """Equal for runs that wait for the same: equal slots, code, configuration, inputs and authority.
 
     The intents contain the versions of the inputs. If a step has no intent, there is no version to compare yet.
@@ -206,7 +208,7 @@ def _sameness(form: LaunchForm, answers: list[tuple[LaunchedStep, StepAnswer]]) 
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
 
-def _step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
+def _held_step(core: CoalitionCore, unit: LaunchedStep, answer: StepAnswer, realm: str) -> HeldStep:
     if answer.intent:
         return HeldStep(unit.step, answer.intent)
     slots: dict[str, list[str]] = {}
@@ -248,7 +250,7 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding | None:
     if any(WITHDRAWN in reply.causes for reply in steps.values()):
         return RunStanding(run, "withdrawn", steps)
     for step in held.steps:
-        if _has_new_input(core, step) or _is_overtaken(core, step) or _is_observed(core, step):
+        if _has_new_input(core, step) or _is_overtaken(core, step) or _is_in_audit_mode(core, step):
             return RunStanding(run, "ready", steps)
     waits = any(reply.outcome in UNSETTLED for reply in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
@@ -304,7 +306,7 @@ def _is_overtaken(core: CoalitionCore, step: HeldStep) -> bool:
     )
 
 
-def _is_observed(core: CoalitionCore, step: HeldStep) -> bool:
+def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
     """Whether everything that a step makes is in audit mode now, so that it need not wait any more."""
     intents = (holder.holdings.get(own, Intent) for holder, own in _linked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]

@@ -172,7 +172,7 @@ def submit_unit(
         )
         return replace(refusal, causes=[*refusal.causes, term])
     except Refused as exc:
-        term = _term(exc)
+        term = _refusal_as_cause(exc)
         if exc.code in WAITING:
             return StepAnswer(intent="", outcome="defer", causes=[term], needs=[term])
         return StepAnswer(intent="", outcome="refuse", causes=[term])
@@ -205,7 +205,9 @@ def explain_unit(
             return ExplainAnswer(outcome="ungoverned")
         return explain_step(core, asked, defaults, reachable)
     except Refused as exc:
-        return ExplainAnswer(outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)])
+        return ExplainAnswer(
+            outcome="defer" if exc.code in WAITING else "refuse", causes=[_refusal_as_cause(exc)]
+        )
 
 
 def standing_of(core: CoalitionCore, run: str) -> RunStanding:
@@ -224,6 +226,6 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding:
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 
-def _term(exc: Refused) -> TermForm:
+def _refusal_as_cause(exc: Refused) -> TermForm:
     message = f"{exc.message}; {exc.hint}" if exc.hint else exc.message
     return TermForm(exc.code, message=message)

@@ -329,7 +329,7 @@ def _end_periods_of_list(
         overdue = (output for output, days in periods.items() if now >= began + days * DAY_S)
         ended = [output for output in overdue if not _is_in_use(output)]
         for first in range(0, len(ended), FAILED_TOGETHER):
-            _fail(ended[first : first + FAILED_TOGETHER])
+            _mark_out_of_date(ended[first : first + FAILED_TOGETHER])
             filtered.difference_update(ended[first : first + FAILED_TOGETHER])
             yield
 
@@ -346,7 +346,7 @@ def _since_last_exclusion(
         old, new = history[place - 1], history[place]
         change = _Change(old.index, new.index, code)
         if change not in progress.excludes:
-            progress.excludes[change] = _excluded(home, old, new, code) != set()
+            progress.excludes[change] = _newly_excluded(home, old, new, code) != set()
             yield
         if progress.excludes[change]:
             return set(history[place:])
@@ -367,12 +367,12 @@ def _period_start(
     To exclude is to add to a deny list, or to remove from an allow list. If the newest version cannot be compared, any
     exclusion counts.
     """
-    excluded_now = _excluded(home, list_version, later[-1], code)
+    excluded_now = _newly_excluded(home, list_version, later[-1], code)
     if excluded_now is not None and not excluded_now:
         return None
     for version in later:
         yield
-        excluded = _excluded(home, list_version, version, code)
+        excluded = _newly_excluded(home, list_version, version, code)
         if excluded is None:
             log.warning("lists_not_compared", asset=list_version.asset, generation=list_version.slot[3])
             return version.at
@@ -382,7 +382,7 @@ def _period_start(
     return None
 
 
-def _excluded(home: Home, old: _ListVersion, new: _ListVersion, code: str) -> set[bytes] | None:
+def _newly_excluded(home: Home, old: _ListVersion, new: _ListVersion, code: str) -> set[bytes] | None:
     """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
     if old.index == new.index:
         return set()
@@ -404,11 +404,11 @@ def _split_hashes(hashes: bytes) -> set[bytes]:
     return {hashes[at : at + LISTED_BYTES] for at in range(0, len(hashes), LISTED_BYTES)}
 
 
-def _fail(ended: Iterable[_Filtered]) -> None:
+def _mark_out_of_date(ended: Iterable[_Filtered]) -> None:
     """Publish a failed verification of some versions, in each coalition that has a record of them."""
     due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
     for filtered in ended:
-        for holder, version in _versions_behind(filtered):
+        for holder, version in _versions_affected(filtered):
             for coalition, twin in with_twins(holder, version):
                 if not _is_out_of_date(coalition, twin.id):
                     due[coalition][twin.id] = twin
@@ -426,7 +426,7 @@ def _is_in_use(filtered: _Filtered) -> bool:
     return request is not None and request.outcome == "begun" and core.clock.now() < request.at + DAY_S
 
 
-def _versions_behind(filtered: _Filtered) -> Iterator[HeldVersion]:
+def _versions_affected(filtered: _Filtered) -> Iterator[HeldVersion]:
     """The version itself, or the version that an agent or a site has made from an extract."""
     core, version = filtered.core, filtered.core.holdings.get(filtered.id, Actuation)
     if version is None:
