@@ -138,11 +138,11 @@ def verify_genesis(record: SignedRecord) -> EpochState:
         raise VerificationError("epoch_wrong", "a genesis has number 0 and no predecessor", record.id)
     if body.certificate != "unanimous":
         raise VerificationError("epoch_wrong", "a genesis is signed by all of its members", record.id)
-    verified = verify_epoch(record, _keys(body.members))
+    verified = verify_epoch(record, _organization_keys_by_id(body.members))
     _require_author(record, body.members)
     _require_none_missing(record, signatures_missing(record, body.members))
-    _require_none_idle(record, body.members, ())
-    return _state(verified, record.id)
+    _require_no_needless_signature(record, body.members, ())
+    return _epoch_state(verified, record.id)
 
 
 def verify_successor(
@@ -161,11 +161,11 @@ def verify_successor(
     """
     verified = verify_proposed(current, record)
     _require_none_missing(record, signers_missing(current.body, verified.body, record))
-    _require_none_idle(record, current.body.members, verified.body.members)
+    _require_no_needless_signature(record, current.body.members, verified.body.members)
     chosen_by = commits_of(current, record.id, commits) if current.has_ballots else ()
     if current.has_ballots and not chosen_by:
         raise VerificationError("epoch_uncommitted", "no ballot of the members has chosen it", record.id)
-    return _state(verified, current.coalition, chosen_by, current)
+    return _epoch_state(verified, current.coalition, chosen_by, current)
 
 
 def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord[Epoch]:
@@ -189,7 +189,9 @@ def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord
         )
     if body.started < current.body.started:
         raise VerificationError("epoch_wrong", "starts before its predecessor", record.id)
-    verified = verify_epoch(record, {**_keys(current.body.members), **_keys(body.members)})
+    verified = verify_epoch(
+        record, {**_organization_keys_by_id(current.body.members), **_organization_keys_by_id(body.members)}
+    )
     _require_author(record, current.body.members + body.members)
     return verified
 
@@ -264,7 +266,7 @@ def commits_of(
 def without_idle(current: EpochState, record: SignedRecord) -> SignedRecord:
     """An epoch record without the signatures that nobody needs. Copies that were signed in parallel may have some."""
     members = _epoch_body(record).members
-    while (idle := _idle_key(record, current.body.members, members)) is not None:
+    while (idle := _needless_signing_key(record, current.body.members, members)) is not None:
         kept = tuple(signature for signature in record.signatures if signature.key != idle)
         record = assemble(record.header_bytes, record.body_bytes, kept)
     return record
@@ -351,7 +353,7 @@ def _epoch_body(record: SignedRecord) -> Epoch:
     return body
 
 
-def _keys(members: tuple[Member, ...]) -> dict[bytes, PublicKey]:
+def _organization_keys_by_id(members: tuple[Member, ...]) -> dict[bytes, PublicKey]:
     return {key_id(key): key for member in members for key in member.keys}
 
 
@@ -368,20 +370,24 @@ def _require_none_missing(record: SignedRecord, missing: tuple[str, ...]) -> Non
         raise VerificationError("epoch_unsigned", f"not signed by {', '.join(missing)}", record.id)
 
 
-def _require_none_idle(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]) -> None:
+def _require_no_needless_signature(
+    record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
+) -> None:
     """Require that every signature is needed, so that every byte of a certificate is checked."""
-    if _idle_key(record, old, new) is not None:
+    if _needless_signing_key(record, old, new) is not None:
         raise VerificationError("epoch_wrong", "carries a signature that nobody needs", record.id)
 
 
-def _idle_key(record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]) -> bytes | None:
+def _needless_signing_key(
+    record: SignedRecord, old: tuple[Member, ...], new: tuple[Member, ...]
+) -> bytes | None:
     """The key of a signature without which the same members would still have signed; None if there is none."""
     signed = {signature.key for signature in record.signatures}
     key_sets = [{key_id(key) for key in member.keys} for members in (old, new) for member in members]
     return min((key for key in signed if not any(signed & keys == {key} for keys in key_sets)), default=None)
 
 
-def _state(
+def _epoch_state(
     verified: VerifiedRecord[Epoch],
     coalition: bytes,
     commits: tuple[SignedRecord, ...] = (),

@@ -38,7 +38,7 @@ class Quorum:
 
 def quorum_behind(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> Quorum | None:
     """The quorum of a voucher; None if an epoch or a word does not verify, or the words are too few."""
-    links = _links(voucher, find)
+    links = _epochs_of_voucher(voucher, find)
     return _quorum(voucher, links) if len(links) == len(voucher.epochs) else None
 
 
@@ -46,7 +46,7 @@ def is_replaced_by(
     voucher: Voucher, later: RecognisedEpoch, find: Callable[[bytes], AnyRecord | None], t: int | None
 ) -> bool:
     """Whether an epoch follows that of a voucher, and has begun at t."""
-    started = _start_of(_links(voucher, find), later)
+    started = _successor_start_time(_epochs_of_voucher(voucher, find), later)
     return started is not None and (t is None or started <= t)
 
 
@@ -73,7 +73,7 @@ def signer_of(word: Word, statement: VoucherStatement, epoch: EpochState) -> Any
     return observed if is_sound else None
 
 
-def _links(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _Links:
+def _epochs_of_voucher(voucher: Voucher, find: Callable[[bytes], AnyRecord | None]) -> _Links:
     return tuple(record.body for record in only(RecognisedEpoch, map(find, voucher.epochs)))
 
 
@@ -93,20 +93,20 @@ def _chain(links: _Links) -> tuple[EpochState, ...]:
     """The epochs from a genesis on; empty if one of them does not verify."""
     states: list[EpochState] = []
     for link in links:
-        if (state := _next(states[-1] if states else None, link)) is None:
+        if (state := _verified_next_epoch(states[-1] if states else None, link)) is None:
             return ()
         states.append(state)
     return tuple(states)
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def _start_of(links: _Links, later: RecognisedEpoch) -> int | None:
+def _successor_start_time(links: _Links, later: RecognisedEpoch) -> int | None:
     chain = _chain(links)
-    state = _next(chain[-1], later) if chain else None
+    state = _verified_next_epoch(chain[-1], later) if chain else None
     return state.body.started if state is not None else None
 
 
-def _next(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None:
+def _verified_next_epoch(before: EpochState | None, link: RecognisedEpoch) -> EpochState | None:
     try:
         record = decode_record(link.epoch)
         if before is None:

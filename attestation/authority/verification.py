@@ -156,7 +156,7 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
         _require_signature(record, signature, author_key.key)
     body = decode_body(record)
     if not verified_before:
-        _require_names(record, body)
+        _require_valid_name_and_key(record, body)
         if isinstance(body, Misbehaviour):
             _require_proof(record, body, directory)
     return VerifiedRecord(
@@ -220,7 +220,7 @@ def _require_signature(record: SignedRecord, signature: Signature, key: PublicKe
         raise VerificationError("signature_wrong", f"by {record.header.member}", record.id)
 
 
-def _require_names(record: SignedRecord, body: Form) -> None:
+def _require_valid_name_and_key(record: SignedRecord, body: Form) -> None:
     """Reject a misnamed owner policy, and a certificate or credential for another member or an inadmissible key."""
     if isinstance(body, OwnerPolicy) and record.header.name != OWNER_POLICY_NAME:
         detail = f"an owner policy is called {OWNER_POLICY_NAME}, not {record.header.name!r}"

@@ -186,7 +186,7 @@ def weigh_adverse(
             if is_a(record, Misbehaviour):
                 hit = _apply_proof(record, relied, ask, effects)
             elif is_a(record, RecognisedEpoch):
-                hit = _replace(record, vouchers, relied, effects, t)
+                hit = _strike_superseded_vouchers(record, vouchers, relied, effects, t)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
                 hit = _apply_to_subjects(record, subjects, everything, speakers, effects, t)
@@ -198,7 +198,7 @@ def weigh_adverse(
             if hit and record.id not in relied:
                 effects.ids.append(record.id)
         if not reporting:
-            _strike_below(relied.values(), effects.struck)
+            _strike_under_struck_authorities(relied.values(), effects.struck)
             fallen = frozenset(effects.struck)
     overflows = len(effects.ids) >= ADVERSE_PER_VOTE_MAX
     return AdverseEffects(
@@ -322,7 +322,7 @@ def _apply_to_subjects(
                 hit = hit or subject not in effects.marked
                 effects.marked.add(subject)
                 continue
-            about = version_named(target) | _check_named(record)
+            about = version_named(target) | _name_of_failed_check(record)
             code = f"{record.header.kind}_{record.header.outcome}"
             finding = refuse(code, member=record.member, **about)
             effects.against[subject] = (*effects.against.get(subject, ()), finding)
@@ -330,7 +330,7 @@ def _apply_to_subjects(
     return hit
 
 
-def _check_named(report: AnyRecord) -> dict[str, Parameter]:
+def _name_of_failed_check(report: AnyRecord) -> dict[str, Parameter]:
     """The check that a report names as its source, if it names one. If it names several, the first."""
     name: object = None
     if isinstance(report.body, Verification) and report.body.checks:
@@ -397,7 +397,7 @@ def _apply_proof(
     return hit
 
 
-def _replace(
+def _strike_superseded_vouchers(
     later: VerifiedRecord[RecognisedEpoch],
     vouchers: Iterable[VerifiedRecord[Voucher]],
     relied: Mapping[bytes, AnyRecord],
@@ -438,7 +438,7 @@ def _refuse_second_run(
     return True
 
 
-def _strike_below(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
+def _strike_under_struck_authorities(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
     """Strike every record whose authority is struck, down the whole chain of authorities."""
     records = [r for r in relied if r.authority is not None and r.header.kind in _LAPSING]
     for _ in range(CHAIN_MAX + 1):

@@ -65,12 +65,14 @@ class Vouchers:
 
     def lacking(self, group: ItemClass, sources: Sequence[Source]) -> list[Finding]:
         """The reasons why `input_vouched` is false for a class; empty if it is true."""
-        lacks = {source.asset: lack for source in sources if (lack := self._lack(source)) is not None}
+        lacks = {
+            source.asset: lack for source in sources if (lack := self._voucher_problem(source)) is not None
+        }
         if not sources:
             return [defer("input_not_vouched", input=group.asset)]
         return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
 
-    def _lack(self, source: Source) -> Finding | None:
+    def _voucher_problem(self, source: Source) -> Finding | None:
         keys: Iterable[Key] = ()
         if isinstance(source, CrossingSource) and source.needs is not None:
             keys = (source.needs,)

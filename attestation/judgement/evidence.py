@@ -187,11 +187,11 @@ def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> Eviden
     if not naming:
         lock = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
         return result(UNRECOGNISED, "lock", 0, f"No publisher recognises {lock} for this code.")
-    text = f"A publisher recognises this code with these packages: {_records(naming)}."
+    text = f"A publisher recognises this code with these packages: {_record_ids_text(naming)}."
     return result(AFFIRMING, "code", TIER_MAX, text)
 
 
-def _records(references: Sequence[AnyRecord]) -> str:
+def _record_ids_text(references: Sequence[AnyRecord]) -> str:
     return f"record{'s' * (len(references) > 1)} {', '.join(short(record.id) for record in references)}"
 
 
@@ -226,7 +226,7 @@ def _with_device(
     if kind == "tpm2":
         lines.append(_enrolment_line(quoted, evidence, held))
     naming = [record for record in references if platform in record.body.platforms]
-    text = f"A publisher recognises the platform {short(platform)}: {_records(naming)}."
+    text = f"A publisher recognises the platform {short(platform)}: {_record_ids_text(naming)}."
     lines.append(
         CheckLine("platform", TIER_MAX, text)
         if naming

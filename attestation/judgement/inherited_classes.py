@@ -94,7 +94,9 @@ def follow(
     made_from = defaultdict[bytes, set[bytes]](set)
     stated: ColumnsByLabel = defaultdict(set)
     for note in group.column_notes:
-        made_from[column_key(note.name)].update(*(_keys(governance, column) for column in note.sources))
+        made_from[column_key(note.name)].update(
+            *(_inheriting_keys(governance, column) for column in note.sources)
+        )
         for name in set(note.classes) - {PLAIN}:
             stated[name, group.asset].add(column_key(note.name))
     if group.columns:
@@ -122,7 +124,7 @@ def exempt_names(governance: Governance, asset: str) -> list[str]:
     return sorted(plain[0].intersection(*plain)) if plain else []
 
 
-def _keys(governance: Governance, name: str) -> frozenset[bytes]:
+def _inheriting_keys(governance: Governance, name: str) -> frozenset[bytes]:
     """The keys under which a column inherits classes."""
     return keys_of(name) if governance.edition >= Edition.FOURTH else frozenset((column_key(name),))
 
@@ -147,7 +149,11 @@ def _declared_labels(
     listed = [{column.name for column in rule.columns} if rule is not None else set[str]() for rule in rules]
     # One policy does not lower a class that another policy has given.
     givers = {
-        label: [names for names, b in zip(listed, governance.bundles, strict=True) if _gives(b, label)]
+        label: [
+            names
+            for names, b in zip(listed, governance.bundles, strict=True)
+            if _may_have_given_class(b, label)
+        ]
         for label in carried
     }
     inherited, added, in_other_case = _by_key(carried), _by_key(stated), _by_key(own_listing)
@@ -155,7 +161,7 @@ def _declared_labels(
     exempt = set(map(column_key, exempt_names(governance, group.asset)))
     of_naming = naming(governance, group.asset)
     for name in group.columns:
-        key, named = column_key(name), _keys(governance, name)
+        key, named = column_key(name), _inheriting_keys(governance, name)
         labels = {label for origin in (EVERY, *named, *made_from.get(key, ())) for label in inherited[origin]}
         if key in exempt:
             labels.difference_update(of_naming)
@@ -176,7 +182,7 @@ def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     return labels
 
 
-def _gives(bundle: CompiledPolicy, label: Label) -> bool:
+def _may_have_given_class(bundle: CompiledPolicy, label: Label) -> bool:
     """Whether a policy may have given a class: it classes columns of the origin, or the origin is not known."""
     rule = bundle.rule_for(label[1]) if label[1] else None
     return not label[1] or (rule is not None and bool(rule.columns or _keys_named(bundle, label[1])))
@@ -191,7 +197,9 @@ def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
         return {column_key(column.name) for column in columns if column.column_class == PLAIN}
 
     named = set[bytes]().union(*map(plain_in, governance.bundles))
-    return named.intersection(*(plain_in(bundle) for bundle in governance.bundles if _gives(bundle, label)))
+    return named.intersection(
+        *(plain_in(bundle) for bundle in governance.bundles if _may_have_given_class(bundle, label))
+    )
 
 
 def inherited(
@@ -244,13 +252,15 @@ def inherited(
                     keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
                     keys.update(has if EVERY in keys else ())
                     keys.intersection_update(has - exempt)
-            _add(classed, _matching(governance, named, names, version.asset) if names else named)
-            _add(classed, _matching(governance, own or {}, names))
+            _add(
+                classed, _columns_matching_naming(governance, named, names, version.asset) if names else named
+            )
+            _add(classed, _columns_matching_naming(governance, own or {}, names))
         _add(carried, classed)
     return carried
 
 
-def _matching(
+def _columns_matching_naming(
     governance: Governance, named: Mapping[Label, set[bytes]], names: Collection[str], asset: str = ""
 ) -> dict[Label, set[bytes]]:
     """The keys of those of some columns that a naming matches.
@@ -400,25 +410,27 @@ def packed(
     if _fits(entries, min(share, COLUMN_CLASSES_BYTES_MAX)):
         return entries
     listed: dict[Label, bytes] = {}
-    for label in _largest(left):
-        if _fits(_entries(_merged(left, listed), listed)):
+    for label in _labels_largest_first(left):
+        if _fits(_entries(_one_label_per_class(left, listed), listed)):
             break
         known = listing(governance, label[1])[label] if label[1] else set[bytes]()
         if len(left[label] & known) > LISTING_KEYS:
             listed[label], left[label] = sha256(_joined(known)), left[label] - known
-    left = _merged(left, listed)
-    for label in _largest(left):
+    left = _one_label_per_class(left, listed)
+    for label in _labels_largest_first(left):
         if _fits(_entries(left, listed)):
             break
         left[label] = {EVERY}
     return _entries(left, listed)
 
 
-def _largest(classed: Mapping[Label, set[bytes]]) -> list[Label]:
+def _labels_largest_first(classed: Mapping[Label, set[bytes]]) -> list[Label]:
     return sorted(classed, key=lambda label: (-len(classed[label]), label))[:TERMS_MAX]
 
 
-def _merged(classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]) -> dict[Label, set[bytes]]:
+def _one_label_per_class(
+    classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
+) -> dict[Label, set[bytes]]:
     """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
     origins = Counter(label[0] for label in classed if label not in listed)
     merged: ColumnsByLabel = defaultdict(set)

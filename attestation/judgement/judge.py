@@ -581,11 +581,11 @@ def _check_input(facts: _CaseFacts, version_id: bytes) -> _InputReading:
     version = source.actuation
     is_marked = not adverse.marked.isdisjoint((version.id, version.body.intent))
     source = replace(source, marked=is_marked)
-    findings = (*_content_findings(facts.case, version), *adverse.against.get(version_id, ()))
+    findings = (*_unbound_content_findings(facts.case, version), *adverse.against.get(version_id, ()))
     return _InputReading(source, encode(source.state), findings)
 
 
-def _content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterator[Finding]:
+def _unbound_content_findings(case: Case, version: VerifiedRecord[Actuation]) -> Iterator[Finding]:
     """Refuse an input whose content no digest binds, unless policy lets this member read it.
 
     The strictest rule for the asset holds. Without a rule, only the writer may read such a version.

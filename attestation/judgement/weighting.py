@@ -76,13 +76,14 @@ def weigh(
         supports.append(Support(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
     word = min(observation_weight, OBSERVATION_WEIGHT_MAX)
     supports.extend(
-        Support(code="observation", source=member, weight=word) for member in _approving(heard, subjects)
+        Support(code="observation", source=member, weight=word)
+        for member in _members_with_passed_checks(heard, subjects)
     )
     supports.sort()
     return combine([support.weight for support in supports]), tuple(supports)
 
 
-def _approving(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
+def _members_with_passed_checks(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
     """The members that reported a passed check for one of the subjects. Each member counts once.
 
     A weight that such a record states for itself is not read: authors do not decide how much their word is worth.

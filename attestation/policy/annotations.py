@@ -63,13 +63,13 @@ class Annotations:
         """The rule's id, which no other rule may have. It is added to `taken`."""
         value = self.given.get("id")
         if value is None:
-            self._wrong("id", "annotation_missing", "every rule needs an `@id`")
+            self._add_problem("id", "annotation_missing", "every rule needs an `@id`")
             return ""
         if _RULE_ID.fullmatch(value) is None:
             what = "an id has 1 to 64 of a-z, 0-9, `.`, `_`, `-`, and begins with a letter or digit"
-            self._wrong("id", "id_malformed", what)
+            self._add_problem("id", "id_malformed", what)
         elif value in taken:
-            self._wrong("id", "id_twice", f"another rule has the id `{value}`")
+            self._add_problem("id", "id_twice", f"another rule has the id `{value}`")
         taken.add(value)
         return value
 
@@ -77,16 +77,22 @@ class Annotations:
         """The effects of the rule. They are valid only if no problem was found."""
         for name in self.given:
             if name not in ANNOTATIONS:
-                self._wrong(name, "annotation_unknown", f"`@{name}` is unknown", nearest(name, ANNOTATIONS))
+                self._add_problem(
+                    name, "annotation_unknown", f"`@{name}` is unknown", nearest(name, ANNOTATIONS)
+                )
         if effect == "permit":
             for name in ANNOTATIONS[1:]:
                 if name in self.given:
-                    self._wrong(name, "annotation_unwanted", f"a permit has no `@{name}`")
+                    self._add_problem(name, "annotation_unwanted", f"a permit has no `@{name}`")
             return Effects()
         mode, reason = self._mode(), self._reason()
         if mode is None:
             return Effects()
-        needs = self._terms("needs", "a defer") if mode is Mode.DEFER else self._unwanted("needs", "a defer")
+        needs = (
+            self._terms("needs", "a defer")
+            if mode is Mode.DEFER
+            else self._reject_if_given("needs", "a defer")
+        )
         return Effects(
             mode=mode,
             reason=reason,
@@ -94,7 +100,7 @@ class Annotations:
             obliges=self._obliges(mode),
         )
 
-    def _wrong(self, name: str, code: str, message: str, hint: str = "") -> None:
+    def _add_problem(self, name: str, code: str, message: str, hint: str = "") -> None:
         """Add a problem, at an annotation's value or name, or at the rule's effect if the annotation is absent."""
         annotation = next((entry for entry in self.statement.annotations if entry.name.text == name), None)
         if annotation is None:
@@ -109,12 +115,12 @@ class Annotations:
         value = self.given.get("mode")
         choice = " | ".join(MODES)
         if value is None:
-            self._wrong(
+            self._add_problem(
                 "mode", "annotation_missing", "a forbid needs `@mode`, which says how far it goes", choice
             )
             return None
         if value not in MODES:
-            self._wrong(
+            self._add_problem(
                 "mode", "mode_unknown", f"there is no mode `{value}`", nearest(value, MODES) or choice
             )
             return None
@@ -123,45 +129,49 @@ class Annotations:
     def _reason(self) -> str:
         value = self.given.get("reason")
         if value is None:
-            self._wrong("reason", "annotation_missing", "a forbid needs `@reason`, a code that says why")
+            self._add_problem(
+                "reason", "annotation_missing", "a forbid needs `@reason`, a code that says why"
+            )
             return ""
         if _CODE.fullmatch(value) is None:
             what = "a reason has to be a code: 1 to 64 of a-z, 0-9 and `_`, first a letter"
-            self._wrong("reason", "reason_malformed", what)
+            self._add_problem("reason", "reason_malformed", what)
         return value
 
     def _obliges(self, mode: Mode) -> tuple[Obligation, ...]:
         if mode is not Mode.RESTRICT:
-            self._unwanted("obliges", "a restrict")
+            self._reject_if_given("obliges", "a restrict")
             return ()
         if len(self.actions) != 1:
             what = "the scope of a restrict names one action: a column left out, or an obligation"
-            self._wrong("mode", "restrict_actions", what, 'action == Action::"include"')
+            self._add_problem("mode", "restrict_actions", what, 'action == Action::"include"')
             return ()
         if self.actions == ("include",):
-            self._unwanted("obliges", 'a restrict on action == Action::"materialize"')
+            self._reject_if_given("obliges", 'a restrict on action == Action::"materialize"')
             return ()
         terms = self._terms("obliges", "a restrict on materialize")
         for code, parameters in terms:
             if code == "min_group_rows" and not _is_min_group_rows(parameters):
                 what = "min_group_rows has `rows`, an integer from 1, and perhaps `distinct` and `column` or `columns`"
-                self._wrong("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
+                self._add_problem("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
     def _terms(self, name: str, whose: str) -> Terms:
         value = self.given.get(name)
         if value is None:
-            self._wrong(name, "annotation_missing", f"{whose} has `@{name}`", "code(name=value, ...); code")
+            self._add_problem(
+                name, "annotation_missing", f"{whose} has `@{name}`", "code(name=value, ...); code"
+            )
             return ()
         try:
             return parse_terms(value)
         except DecodeError as exc:
-            self._wrong(name, "terms_malformed", str(exc), "code(name=value, ...); code")
+            self._add_problem(name, "terms_malformed", str(exc), "code(name=value, ...); code")
             return ()
 
-    def _unwanted(self, name: str, whose: str) -> Terms:
+    def _reject_if_given(self, name: str, whose: str) -> Terms:
         if name in self.given:
-            self._wrong(name, "annotation_unwanted", f"`@{name}` belongs to {whose}")
+            self._add_problem(name, "annotation_unwanted", f"`@{name}` belongs to {whose}")
         return ()
 
 

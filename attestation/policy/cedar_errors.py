@@ -115,7 +115,7 @@ def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
         match = pattern.search(message)
         if match is not None:
             word = match[1]
-            token = _last(statement, word) if code == "annotation_twice" else statement.find(word)
+            token = _last_token(statement, word) if code == "annotation_twice" else statement.find(word)
             return token or _longest_number(statement), code, sentence.format(word), nearest(word, names)
     if message.startswith("unexpected"):
         token = _first_unexpected(statement)
@@ -123,7 +123,7 @@ def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
     return _first_quoted(statement, message) or statement.effect, "syntax", message, ""
 
 
-def _last(statement: RuleStatement, word: str) -> Token | None:
+def _last_token(statement: RuleStatement, word: str) -> Token | None:
     return next((token for token in reversed(statement.tokens) if token.text == word), None)
 
 

@@ -207,10 +207,12 @@ def obliged(written: Iterable[ParsedRule], names: PolicyNames) -> Iterator[RuleO
                 continue
             for position, (entry, state) in enumerate(zip(names.assets, premises.states[1:], strict=True)):
                 if possible_from(state, premises, rule.policy):
-                    yield RuleObligation(rule, _grouped(obligation, entry.rows_by), (position, entry))
+                    yield RuleObligation(
+                        rule, _with_default_group_column(obligation, entry.rows_by), (position, entry)
+                    )
 
 
-def _grouped(obligation: Obligation, rows_by: str) -> Obligation:
+def _with_default_group_column(obligation: Obligation, rows_by: str) -> Obligation:
     if obligation.code != MIN_GROUP_ROWS or _grouping(obligation) or not rows_by:
         return obligation
     return Obligation(code=obligation.code, parameters={**obligation.parameters, "column": rows_by})

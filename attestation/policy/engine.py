@@ -390,7 +390,7 @@ def _entities(text: str) -> cedarpy.Entities:
 
 
 @functools.cache
-def _release() -> str:
+def _cedar_version() -> str:
     return metadata.version("cedarpy")
 
 
@@ -430,7 +430,7 @@ class _Findings:
         known[1].update(columns)
 
 
-def _fitting(names: list[str], chars_max: int) -> list[str]:
+def _names_that_fit(names: list[str], chars_max: int) -> list[str]:
     """The first names, as many as fit into a text with commas between them."""
     ends = itertools.accumulate(len(name) + 1 for name in names)
     return names[: sum(end <= chars_max + 1 for end in ends)]
@@ -455,7 +455,7 @@ class _Evaluation:
         """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
 
     def outcome(self) -> Outcome:
-        problem = engine_problem(_release())
+        problem = engine_problem(_cedar_version())
         if problem is not None:
             raise problem
         count = len(self._groups)
@@ -540,7 +540,7 @@ class _Evaluation:
     def _parameters(self, indices: set[int], rule: str) -> dict[str, Parameter]:
         """The columns that a cause is about, and the classes that followed them and made the rule apply."""
         declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
-        names = _fitting(declared, CAUSE_COLUMNS_CHARS_MAX)
+        names = _names_that_fit(declared, CAUSE_COLUMNS_CHARS_MAX)
         labels = [
             label
             for column in (self._columns[index] for index in indices)
@@ -551,8 +551,8 @@ class _Evaluation:
         parameters: dict[str, Parameter] = {
             "columns": ",".join(names),
             "columns_more": len(declared) - len(names),
-            "column_classes": ",".join(_fitting(sorted({name for name, _ in labels}), NAME_BYTES_MAX)),
-            "classed_in": ",".join(_fitting(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)),
+            "column_classes": ",".join(_names_that_fit(sorted({name for name, _ in labels}), NAME_BYTES_MAX)),
+            "classed_in": ",".join(_names_that_fit(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)),
         }
         return {name: value for name, value in parameters.items() if value}
 
@@ -592,10 +592,10 @@ def _satisfied(
     answers = _cedarpy.is_authorized_batch(requests, part.policies, _entities(entities))
     if len(answers) != len(resources):
         raise EngineError("policy_no_decision", f"{len(answers)} answers to {len(resources)} questions")
-    return tuple(_read(part, answer) for answer in answers)
+    return tuple(_rules_in_answer(part, answer) for answer in answers)
 
 
-def _read(part: Slice, answer: Any) -> tuple[Rule, ...]:
+def _rules_in_answer(part: Slice, answer: Any) -> tuple[Rule, ...]:
     """The rules that an `AuthzResult` names, in the order of the text. The order in the result changes between runs."""
     diagnostics = answer.diagnostics
     if diagnostics.errors:

@@ -216,19 +216,19 @@ class _Doubts:
         self._check_annotations()
         self._check_refusal()
         for word in self._scope_words():
-            self._name(word)
+            self._check_name(word)
         for condition in self._written.policy["conditions"]:
             for atom in _atoms(condition["body"]):
-                if not self._words(atom):
+                if not self._check_names_in(atom):
                     self._check_constant(atom)
-        self._satisfied()
+        self._check_satisfiable()
         return self._problems
 
     def _warn(self, token: Token, code: str, message: str, hint: str = "") -> None:
         problem = self._positions.problem(token.offset, code, message, hint)
         self._problems.append(replace(problem, severity="warning"))
 
-    def _satisfied(self) -> None:
+    def _check_satisfiable(self) -> None:
         """Warn if no request satisfies the rule. The classification counts only if no name is in doubt already."""
         actions, effect = self._written.rule.actions, self._written.statement.effect
 
@@ -262,7 +262,7 @@ class _Doubts:
         for need in effects.needs:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
-                self._name(_Word(name, values["needs"], "class", ("authority class",)))
+                self._check_name(_Word(name, values["needs"], "class", ("authority class",)))
             if need.code == CODE_REVIEW:
                 self._check_review(need, values["needs"])
             fact = LIFTED_BY.get(need.code, "")
@@ -278,7 +278,7 @@ class _Doubts:
         kinds: Mapping[str, Kind] = {"class": "authority class", "member": "organization"}
         for name, value in need.parameters.items():
             if name in kinds:
-                self._name(_Word(str(value), needs, "class", (kinds[name],)))
+                self._check_name(_Word(str(value), needs, "class", (kinds[name],)))
             else:
                 what = f"`{CODE_REVIEW}` has no parameter `{name}`"
                 self._warn(needs, "need_without_effect", what, nearest(name, kinds) or "class | member")
@@ -321,9 +321,9 @@ class _Doubts:
         for _, _, entity in scope_entities(self._written.policy):
             yield _entity_word(entity, self._places.of_scope(entity["id"]))
 
-    def _words(self, atom: Expression) -> bool:
+    def _check_names_in(self, atom: Expression) -> bool:
         """Warn of the names in an atom. Returns whether one of them makes the atom constant."""
-        constants = [self._name(word) for word in self._words_of(atom)]
+        constants = [self._check_name(word) for word in self._words_of(atom)]
         return any([*constants, *(self._check_like(part) for part in parts(atom) if "like" in part)])
 
     def _words_of(self, atom: Expression) -> Iterator[_Word]:
@@ -335,12 +335,12 @@ class _Doubts:
             if operator in _COMPARED:
                 sides = (below["left"], below["right"])
                 for one, other in (sides, sides[::-1]):
-                    attributes = sorted(set(map(attribute, _spread(one))) & KIND_OF.keys())
+                    attributes = sorted(set(map(attribute, _value_expressions(one))) & KIND_OF.keys())
                     kinds: tuple[Kind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
                     for literal in _literals(other) if attributes else ():
                         yield _Word(literal["Value"], self._places.of(literal), attributes[0], kinds)
 
-    def _name(self, word: _Word) -> bool:
+    def _check_name(self, word: _Word) -> bool:
         """Warn of a name that nothing has. Returns whether nothing can have the name at all."""
         text, kinds = word.text, word.kinds
         if any(fits(kind, text) and self._names.has(kind, text) for kind in kinds):
@@ -365,7 +365,7 @@ class _Doubts:
         if name not in TEXTS:
             return False
         if None not in pattern:
-            return self._name(_Word(text, token, name, (TEXTS[name],)))
+            return self._check_name(_Word(text, token, name, (TEXTS[name],)))
         if constant(self._known.language["include"], part) is not False and not self._names.has_like(
             TEXTS[name], pattern
         ):
@@ -378,10 +378,13 @@ class _Doubts:
     def _check_constant(self, atom: Expression) -> None:
         values = {constant(self._known.language[action], atom) for action in self._written.rule.actions}
         if len(values) == 1 and None not in values:
-            what, limits = f"{_quote(atom)} {'always' if values.pop() else 'never'} holds", self._limits(atom)
+            what, limits = (
+                f"{_quote(atom)} {'always' if values.pop() else 'never'} holds",
+                self._why_constant(atom),
+            )
             self._warn(self._places.of(atom), "comparison_constant", f"{what}: {limits}" if limits else what)
 
-    def _limits(self, atom: Expression) -> str:
+    def _why_constant(self, atom: Expression) -> str:
         """Why an atom is constant, by the attributes in it."""
         names = {attribute(part) for part in parts(atom)} - {""}
         if names == {"member", "writer"}:
@@ -426,7 +429,7 @@ def _atoms(expression: Expression) -> Iterator[Expression]:
             yield part
 
 
-def _spread(expression: Expression) -> Iterator[Expression]:
+def _value_expressions(expression: Expression) -> Iterator[Expression]:
     """The expressions that can give a value: the expression itself, the members of a set, the branches of an `if`."""
     waiting = [expression]
     while waiting:
@@ -440,7 +443,7 @@ def _spread(expression: Expression) -> Iterator[Expression]:
 
 
 def _literals(expression: Expression) -> Iterator[Expression]:
-    return (part for part in _spread(expression) if isinstance(part.get("Value"), str))
+    return (part for part in _value_expressions(expression) if isinstance(part.get("Value"), str))
 
 
 def _quote(atom: Expression) -> str:

@@ -176,15 +176,15 @@ def read_statements(text: str) -> RuleStatements:
     """Cut a text into rules, within the bounds. Linear in the length; never raises."""
     positions = Positions(text[: TEXT_BYTES_MAX + 1])
     if len(text) > TEXT_BYTES_MAX or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
-        return _stopped(positions, 0, "text_too_long", f"more than {TEXT_BYTES_MAX} bytes")
+        return _rejected_text(positions, 0, "text_too_long", f"more than {TEXT_BYTES_MAX} bytes")
     bad = _FORBIDDEN.search(text)
     if bad is not None:
         what = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
-        return _stopped(positions, bad.start(), "character_forbidden", what)
+        return _rejected_text(positions, bad.start(), "character_forbidden", what)
     return _split_into_rules(text, positions)
 
 
-def _stopped(positions: Positions, offset: int, code: str, message: str) -> RuleStatements:
+def _rejected_text(positions: Positions, offset: int, code: str, message: str) -> RuleStatements:
     return RuleStatements((), (positions.problem(offset, code, message),), positions)
 
 
@@ -231,19 +231,19 @@ def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
         if match is None:
             quote = text[offset] == '"'
             what = "this string does not end on its line" if quote else f"`{text[offset]}` means nothing here"
-            return _stopped(positions, offset, "string_open" if quote else "character_unexpected", what)
+            return _rejected_text(positions, offset, "string_open" if quote else "character_unexpected", what)
         offset = match.end()
         if match.lastgroup == "space":
             continue
         token = Token(match.group(), match.start())
         broken = rule.take(token)
         if broken is not None:
-            return _stopped(positions, token.offset, *broken)
+            return _rejected_text(positions, token.offset, *broken)
         if token.text == ";" and not rule.open:
             statements.append(_statement(text, rule.tokens))
             rule = _Counts()
             if len(statements) > RULES_MAX:
-                return _stopped(positions, token.offset, "rules_many", f"more than {RULES_MAX} rules")
+                return _rejected_text(positions, token.offset, "rules_many", f"more than {RULES_MAX} rules")
     problems: tuple[LintProblem, ...] = ()
     if rule.open:
         opened = rule.open[-1]

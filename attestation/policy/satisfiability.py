@@ -203,13 +203,13 @@ class _Walk:
             terms = [(term, wanted) for term in chain(operator, expression)]
             if (operator == "&&") == wanted:
                 return self._all(state, terms)
-            return _joined(state, [self.narrowed(state, *term) for term in terms])
+            return _merge_branches(state, [self.narrowed(state, *term) for term in terms])
         if operator == "if-then-else":
             ways = (
                 self._all(state, [(below["if"], True), (below["then"], wanted)]),
                 self._all(state, [(below["if"], False), (below["else"], wanted)]),
             )
-            return _joined(state, ways)
+            return _merge_branches(state, ways)
         return self._atom(state, operator, expression, wanted)
 
     def _all(self, state: State, terms: Sequence[tuple[Expression, bool]]) -> State | None:
@@ -232,7 +232,7 @@ class _Walk:
             return self._set(state, operator, expression, wanted)
         if operator == "like" and attribute(below["left"]) in TEXTS:
             pattern = like_pattern(expression)
-            return _with(state, _key(below["left"]), lambda d: _like(d, pattern, wanted))
+            return _narrow_attribute(state, _key(below["left"]), lambda d: _like(d, pattern, wanted))
         if operator == "in":
             entities = _entities_of(below["right"])
             if entities is not None:
@@ -248,7 +248,7 @@ class _Walk:
         """
         name = attribute(expression)
         key = name if name in _TRUTHS else json.dumps(expression, sort_keys=True)
-        return _with(
+        return _narrow_attribute(
             {key: BoolDomain(), **state}, key, lambda d: d.to(wanted) if isinstance(d, BoolDomain) else d
         )
 
@@ -279,7 +279,7 @@ class _Walk:
         if one is not None and other is not None:
             if operator == "==" and _same(left, right):
                 return state if wanted else None
-            return _ranges(state, operator, (left, one), (right, other), wanted)
+            return _compare_ranges(state, operator, (left, one), (right, other), wanted)
         if operator == "==":
             return self._equal(state, left, right, wanted)
         return self._truth(state, {operator: {"left": left, "right": right}}, wanted)
@@ -295,14 +295,14 @@ class _Walk:
         if isinstance(value, bool):
             return self.narrowed(state, left, value is wanted)
         if isinstance(value, str) and attribute(left) in TEXTS:
-            return _with(state, _key(left), lambda d: _among(d, [value], wanted))
+            return _narrow_attribute(state, _key(left), lambda d: _among(d, [value], wanted))
         entities = _entities_of(right)
         if entities is not None and "Set" not in right:
             return self._entities(state, left, entities, "==", wanted)
         for one, other in ((left, right), (right, left)):
             texts = _texts_of(other)
             if attribute(one) in SETS and texts is not None and wanted:
-                return _with(state, _key(one), partial(_exactly, names=texts))
+                return _narrow_attribute(state, _key(one), partial(_exactly, names=texts))
         return self._truth(state, {"==": {"left": left, "right": right}}, wanted)
 
     def _range(self, state: State, expression: Expression) -> tuple[int, int] | None:
@@ -338,7 +338,7 @@ class _Walk:
         if operator == "isEmpty":
             one = below["arg"]
             if attribute(one) in SETS:
-                return _with(
+                return _narrow_attribute(
                     state, _key(one), lambda d: d.being_empty(wanted) if isinstance(d, SetDomain) else d
                 )
             return self._truth(state, expression, wanted)
@@ -347,7 +347,7 @@ class _Walk:
             left, right = right, left
         texts = _texts_of(right)
         if attribute(left) in SETS and texts is not None:
-            return _with(state, _key(left), lambda d: _holding(d, operator, texts, wanted))
+            return _narrow_attribute(state, _key(left), lambda d: _narrow_set(d, operator, texts, wanted))
         known = _texts_of(left)
         if known is None:
             return self._truth(state, expression, wanted)
@@ -355,9 +355,11 @@ class _Walk:
             holds = (any if operator == "containsAny" else all)(text in known for text in texts)
             return state if holds is wanted else None
         if operator == "contains" and attribute(right) in TEXTS:
-            return _with(state, _key(right), lambda d: _among(d, known, wanted))
+            return _narrow_attribute(state, _key(right), lambda d: _among(d, known, wanted))
         if operator == "containsAll" and attribute(right) in SETS and wanted:
-            return _with(state, _key(right), lambda d: d.among(known) if isinstance(d, SetDomain) else d)
+            return _narrow_attribute(
+                state, _key(right), lambda d: d.among(known) if isinstance(d, SetDomain) else d
+            )
         return self._truth(state, expression, wanted)
 
     def _entities(
@@ -374,12 +376,12 @@ class _Walk:
         if len(types) == 1 and (left in _OWNERS):
             (kind,) = types
             if kind == "Subject" and whose == "principal":
-                return _with(state, "subject", lambda d: _among(d, names, wanted))
+                return _narrow_attribute(state, "subject", lambda d: _among(d, names, wanted))
             if kind == "Asset" and whose == "resource":
-                return _with(state, "name", lambda d: _among(d, names, wanted))
+                return _narrow_attribute(state, "name", lambda d: _among(d, names, wanted))
             key = _CLASSES.get(kind, "")
             if operator == "in" and key.startswith(whose):
-                return _with(state, key, lambda d: _holding(d, "containsAny", names, wanted))
+                return _narrow_attribute(state, key, lambda d: _narrow_set(d, "containsAny", names, wanted))
         expression: Expression = {operator: [left, list(entities)]}
         return self._truth(state, expression, wanted)
 
@@ -407,7 +409,7 @@ def like_pattern(expression: Expression) -> Glob:
     return tuple(None if isinstance(part, str) else part["Literal"] for part in pattern)
 
 
-def _joined(state: State, ways: Iterable[State | None]) -> State | None:
+def _merge_branches(state: State, ways: Iterable[State | None]) -> State | None:
     open_ways = [way for way in ways if way is not None]
     if not open_ways:
         return None
@@ -424,7 +426,7 @@ def _same(left: Expression, right: Expression) -> bool:
     return left == right or (_key(left) != "" and _key(left) == _key(right))
 
 
-def _with(state: State, key: str, narrow: _Narrow) -> State | None:
+def _narrow_attribute(state: State, key: str, narrow: _Narrow) -> State | None:
     left = narrow(state[key])
     return None if left is None else {**state, key: left}
 
@@ -448,7 +450,7 @@ def _exactly(domain: Domain, names: Sequence[str]) -> Domain | None:
     return None if left is None else left.having(names)
 
 
-def _holding(domain: Domain, operator: str, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
+def _narrow_set(domain: Domain, operator: str, names: Sequence[str], wanted: bool) -> Domain | None:  # noqa: FBT001
     if not isinstance(domain, SetDomain):
         return domain
     if operator == "containsAny":
@@ -460,7 +462,7 @@ def _holding(domain: Domain, operator: str, names: Sequence[str], wanted: bool) 
     return None if domain.has.issuperset(names) else domain
 
 
-def _ranges(
+def _compare_ranges(
     state: State,
     operator: str,
     left: tuple[Expression, tuple[int, int]],
@@ -480,7 +482,7 @@ def _ranges(
     for attr, value, is_left in ((one, other_range, True), (other, one_range, False)):
         if left_of is not None and _key(attr) and value[0] == value[1]:
             bounded = partial(_bounded, operator=operator, value=value[0], is_left=is_left, wanted=wanted)
-            left_of = _with(left_of, _key(attr), bounded)
+            left_of = _narrow_attribute(left_of, _key(attr), bounded)
     return left_of
 
 

@@ -45,10 +45,10 @@ class ExpressionTokens:
 
     def __init__(self, written: ParsedRule) -> None:
         self.effect = written.statement.effect
-        scope, conditions = _halves(written.statement)
+        scope, conditions = _scope_and_condition_tokens(written.statement)
         self._scope = [token for token in scope if token.text.startswith('"')]
         bodies = [condition["body"] for condition in written.policy["conditions"]]
-        written_parts = [part for body in bodies for part in parts(body) if _is_written(part)]
+        written_parts = [part for body in bodies for part in parts(body) if _has_own_token(part)]
         padded = ["", *(token.text for token in conditions), ""]
         leaves = [token for i, token in enumerate(conditions) if _is_leaf(*padded[i : i + 3])]
         # If tokens and parts do not match in number, every place is that of the rule: a wrong place would be worse.
@@ -71,7 +71,7 @@ class ExpressionTokens:
         return next((token for token in self._scope if token.text == f'"{name}"'), self.effect)
 
 
-def _halves(statement: RuleStatement) -> tuple[tuple[Token, ...], tuple[Token, ...]]:
+def _scope_and_condition_tokens(statement: RuleStatement) -> tuple[tuple[Token, ...], tuple[Token, ...]]:
     """The tokens of the scope, and the tokens after it."""
     start = statement.tokens.index(statement.effect)
     depth = 0
@@ -82,7 +82,7 @@ def _halves(statement: RuleStatement) -> tuple[tuple[Token, ...], tuple[Token, .
     return statement.tokens[start:], ()
 
 
-def _is_written(part: Expression) -> bool:
+def _has_own_token(part: Expression) -> bool:
     """Whether a part is one token that can be recognised in the text."""
     return "." in part or "like" in part or ("Value" in part and type(part["Value"]) is not bool)
 

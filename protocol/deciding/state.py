@@ -39,7 +39,7 @@ def signed_as(record: AnyRecord) -> tuple[_Signer, ...]:
     return (signer, (record.member, NODES)) if record.role == "node" else (signer,)
 
 
-def _keep_first(ids: list[bytes], record_id: bytes) -> None:
+def _insert_keeping_smallest_ids(ids: list[bytes], record_id: bytes) -> None:
     # The smallest ids are the same in any order of arrival. The other records are held, but never read as adverse.
     insort(ids, record_id)
     del ids[ADVERSE_PER_SUBJECT_MAX:]
@@ -96,12 +96,12 @@ class State:
                 if record.role == "organization":
                     self._organizations.setdefault(subject, set()).add(signer)
                 by_signer = self._taken_back.setdefault(subject, {})
-                _keep_first(by_signer.setdefault(signer, []), record.id)
+                _insert_keeping_smallest_ids(by_signer.setdefault(signer, []), record.id)
         elif record.is_adverse():
             ranked_key = (_RANKS[record.role], header.key)
             for subject in header.subject:
                 by_key = self._reported.setdefault(subject, {}).setdefault(record.member, {})
-                _keep_first(by_key.setdefault(ranked_key, []), record.id)
+                _insert_keeping_smallest_ids(by_key.setdefault(ranked_key, []), record.id)
         self._kinds.setdefault(header.kind, set()).add(record.id)
         self._sorted_kinds.pop(header.kind, None)
         key = number_key(record)

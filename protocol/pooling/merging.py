@@ -167,11 +167,15 @@ class _Merger:
         match figure.kind:
             case "sum":
                 sums = [cell for cell in cells if isinstance(cell, Sum)]
-                return PooledSum(*self._basis(cells), decimal_text(_total(sums)), str(_values(sums)))
+                return PooledSum(
+                    *self._sites_causes_and_exactness(cells),
+                    decimal_text(_total(sums)),
+                    str(_value_count(sums)),
+                )
             case "squares":
                 return self._squares(cells, of_figures[Figure("sum", figure.column)])
             case "bins":
-                return PooledBins(*self._basis(cells), _spans(cells))
+                return PooledBins(*self._sites_causes_and_exactness(cells), _spans(cells))
             case _:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
                 counts: list[Count] = []
@@ -179,9 +183,13 @@ class _Merger:
                     withheld_max = str(answer.least_group - 1) if is_of_persons else None
                     counts.append(cell if isinstance(cell, Count) else Count("0", withheld_max))
                 low, high = _sum_range(counts)
-                return PooledCount(*self._basis(cells), low, high if self._is_whole else None)
+                return PooledCount(
+                    *self._sites_causes_and_exactness(cells), low, high if self._is_whole else None
+                )
 
-    def _basis(self, cells: Sequence[Cell]) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
+    def _sites_causes_and_exactness(
+        self, cells: Sequence[Cell]
+    ) -> tuple[tuple[int, ...], tuple[tuple[int, Cause], ...], bool]:
         sites = tuple(site for site, cell in enumerate(cells) if not isinstance(cell, Withheld))
         causes: list[tuple[int, Cause]] = [
             (site, cause) for site, cell in enumerate(cells) for cause in _causes(cell)
@@ -198,9 +206,13 @@ class _Merger:
         squares = [cell for cell in cells if isinstance(cell, Sum)]
         beside = (total for cell, total in zip(cells, totals, strict=True) if isinstance(cell, Sum))
         sums = [total for total in beside if isinstance(total, Sum) and int(total.values)]
-        of_all = _total(sums) ** 2 / (_values(sums) or 1)
+        of_all = _total(sums) ** 2 / (_value_count(sums) or 1)
         between = sum(_total([total]) ** 2 / int(total.values) for total in sums) - of_all
-        return PooledSum(*self._basis(cells), decimal_text(_total(squares) + between), str(_values(squares)))
+        return PooledSum(
+            *self._sites_causes_and_exactness(cells),
+            decimal_text(_total(squares) + between),
+            str(_value_count(squares)),
+        )
 
 
 def _causes(cell: Cell) -> list[Cause]:
@@ -220,7 +232,7 @@ def _total(sums: Iterable[Sum]) -> Fraction:
     return sum((Fraction(part.total) for part in sums), Fraction())
 
 
-def _values(sums: Iterable[Sum]) -> int:
+def _value_count(sums: Iterable[Sum]) -> int:
     return sum(int(part.values) for part in sums)
 
 
