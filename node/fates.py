@@ -1,4 +1,4 @@
-"""The fate of each file and each table of a home: in a backup, a restore, a pruning, a new key and a withdrawal.
+"""Lists what a backup, a restore, a pruning, a new key and a withdrawal do to each file and table of a node.
 
 Backup, restore and pruning read this module. `tests/node/maintenance/test_fates.py` compares the rest with what a node
 does, and tests with whole nodes fail if a home has a file or a table that is missing here.
@@ -56,7 +56,7 @@ class Table:
 
     Attributes:
         restore: its rows return. With `renewed`, the node does not rely on them, because the store is a copy.
-        pruning: `unneeded` rows go (`maintenance/pruning.py`), or the rows that meet a condition in SQL.
+        pruning: `unneeded` rows go (`maintenance/pruning_plan.py`), or the rows that meet a condition in SQL.
         pruned_by: a key of bytes. The table is large, and is pruned in ranges of that key.
     """
 

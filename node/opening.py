@@ -1,4 +1,7 @@
-"""Opens a home: reads its files, and builds the core of each coalition on its store."""
+"""Opens a node directory at the start: reads its files, checks clock, certificate and store, and builds the cores.
+
+Each coalition gets its core on its own store.
+"""
 
 from __future__ import annotations
 

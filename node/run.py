@@ -1,5 +1,6 @@
-"""The composition root: it builds a running node from a home.
+"""Runs a node: starts its tasks and servers, opens newly joined coalitions, and restarts without a failed one.
 
+This is the composition root.
 All parts of a node are put together here and nowhere else. `run_node` takes clock, store and transport as arguments, so
 that tests can pass their own. The coalitions of a home share the worker's thread, the connections and the servers.
 """

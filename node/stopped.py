@@ -1,4 +1,7 @@
-"""Opens the coalitions of a stopped node, for a command that signs a change of control with the node's key."""
+"""Opens a stopped node, so that `comity node prune` and `comity audit-mode` can sign with the node's key.
+
+Such a command signs a change of control in the node's coalitions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Keeps the peers of a running node, and the files that it writes for other programs, in line with one coalition."""
+"""A node's periodic tasks: refresh peers and files, end lists' periods, erase old values, withdraw stale intents.
+
+Keeps the peers of a running node, and the files that it writes for other programs, in line with one coalition.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The public card of a node. An organization gives it to the others when it founds or joins a coalition.
+"""Reads, writes and checks `card.toml`, the public card of a node, and warns of an address that two nodes have.
 
+An organization gives its card to the others when it founds or joins a coalition.
 A card has no secret and proves nothing. The organization's signature under the epoch is the proof. Every member
 compares the cards when it signs the coalition file.
 """

@@ -1,4 +1,4 @@
-"""Writes the pattern of an entry as a condition in Cedar, whose star also matches slashes."""
+"""Writes the `pattern` of an `[[assets]]` entry as a condition in Cedar, whose star also matches slashes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`coalition.toml`: the one file with which an organization joins a coalition.
+"""Reads and writes `coalition.toml`, the one file with which an organization joins, and checks that its parts fit.
 
 It contains:
 - the records that make the coalition: epochs, node certificates, taxonomy, policies;

@@ -1,4 +1,4 @@
-"""The members that cannot meet, and the member on which the others depend.
+"""Warns if members cannot reach each other for lack of addresses, or if they all depend on one relay.
 
 Two nodes meet if one can dial the other, or if both reach a third that relays. Drafts derive that from the published
 addresses. A running node adds what it has seen (`comity.node.views.connectivity`).

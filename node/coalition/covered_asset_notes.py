@@ -1,5 +1,6 @@
-"""The note in which a home with several coalitions keeps the reach of each, apart from its file and its store.
+"""Keeps `reach.json`, the note of the assets that a coalition decides on, if a node has several coalitions.
 
+The note is kept apart from the coalition's file and its store.
 If one of these is damaged, the note says which steps have to wait. Without a note, all steps wait.
 """
 

@@ -1,4 +1,4 @@
-"""The contents of a coalition file as plain values: its members, its rules, and the changes by a draft.
+"""The data of `comity coalition show` and `sign`: a file's members, missing signatures, rules and drafted changes.
 
 Rules and classification are those of one epoch, found by the digests that the epoch names. The file also keeps those of
 earlier epochs, for votes of their time. They are not shown here.

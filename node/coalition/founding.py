@@ -1,4 +1,4 @@
-"""Founding and growing a coalition: drafts of epochs, and the members' signatures.
+"""Drafts a coalition's first epoch, adds members' signatures to any draft, and signs the certificates of nodes.
 
 Members pass a draft on in the coalition file. Each member checks it (`verifying`), and signs it with its organization's
 key.

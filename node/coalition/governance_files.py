@@ -1,4 +1,4 @@
-"""Reads the taxonomy and the policies that people write as TOML files, with any rules in a Cedar file.
+"""Reads `policy.toml`, `taxonomy.toml` and any Cedar file with rules, and refuses malformed entries.
 
 Each becomes the body of a record, with a salt of its own. The epoch names the digest of the record.
 """

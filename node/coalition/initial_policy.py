@@ -1,5 +1,6 @@
-"""Writes the first rules of an organization: from the tables of its Dagster projects or scripts, or in general.
+"""Proposes the first policy for `comity init`: guesses which assets leave, and writes the files or missing entries.
 
+It works from the tables of an organization's Dagster projects or scripts, or writes general rules.
 The rules are proposals. Each entry has a comment that says why it is there, so that people can correct it. No entry
 lists all columns: assets that leave lose the columns with personal names, whichever columns they turn out to have.
 """

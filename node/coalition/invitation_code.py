@@ -1,5 +1,6 @@
-"""The code of an invitation: one word that says where the inviter is, and proves the right to ask it.
+"""Writes and parses the code of `comity coalition invite`, and recognises a code that is cut or mistyped.
 
+The code is one word that says where the inviter is, and proves the right to ask it.
 Spec: docs/spec/invitations.md section 1.
 """
 

@@ -1,5 +1,6 @@
-"""The node's side of invitations: it carries messages between a newcomer and the inviter's command, and signs nothing.
+"""Opens, limits and expires invitations at the inviter's node, and passes the newcomer's messages on.
 
+The node carries messages between a newcomer and the inviter's command, and signs nothing.
 Spec: docs/spec/invitations.md section 3.
 """
 

@@ -1,4 +1,4 @@
-"""The coalitions of a home, as its files have them: which there are, which one is meant, and where a new one goes."""
+"""Lists the coalitions in a node directory's files, picks the one that `--coalition` means, and places a new one."""
 
 from __future__ import annotations
 

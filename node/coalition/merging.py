@@ -1,4 +1,4 @@
-"""Merges copies of one coalition file that members have signed in parallel.
+"""`comity coalition merge`: merges copies of one coalition file that members have signed in parallel.
 
 Members need not pass one draft on from one to the next: each member may sign a copy of its own. The merged file
 contains everything that is in any of the copies, and it is verified like any coalition file. The order of the copies

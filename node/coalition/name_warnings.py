@@ -1,4 +1,4 @@
-"""Warnings about names in a taxonomy and in policies that name nothing, and about entries that never apply.
+"""Warns of unknown names, misspelt patterns and entries that never apply, in policies, a taxonomy or a draft.
 
 They are not errors: a later epoch may add the member, and a definition the column. The member that drafts gets each
 warning with file, line and key, and with the name that was probably meant. Members that sign get the same warnings.

@@ -1,4 +1,4 @@
-"""Finds outputs whose names miss a stricter entry of a policy by one typing mistake."""
+"""Warns if the name of a step's output misses a stricter entry of the policy by one typing mistake."""
 
 from __future__ import annotations
 

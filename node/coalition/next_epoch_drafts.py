@@ -1,4 +1,7 @@
-"""Drafts the next epoch of a founded coalition: other members, keys, rules or engines."""
+"""Drafts the next epoch for `coalition admit`, `dismiss`, `leave`, `rekey` and `upgrade`, and for new policies.
+
+The coalition is founded already, and gets other members, keys, rules or engines.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The addresses of the members' nodes, as each node states them itself.
+"""Publishes this node's addresses as a record, and merges those that nodes state with those in the coalition file.
 
 Every node learns the addresses of all others from these records, also of members that joined later than itself.
 """

@@ -1,4 +1,4 @@
-"""Compares a policy with a dbt project: the data classes that the project states, its contracts, and its names.
+"""`comity policy lint --dbt`: compares a policy with a dbt project's data classes, contracts, types and names.
 
 The project's statements help to find entries that are missing or out of date. They never lower a class of the policy.
 """

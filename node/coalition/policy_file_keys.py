@@ -1,4 +1,7 @@
-"""The keys of `policy.toml` and `taxonomy.toml`. The manual's reference is made from these docstrings."""
+"""The keys of `policy.toml` and `taxonomy.toml`: their types, defaults and limits, and the hints for wrong values.
+
+The manual's reference is made from these docstrings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The mistakes for which `comity policy publish` refuses a policy file. Each would protect less than it seems to."""
+"""The mistakes that `comity policy publish` refuses: misspelt classes, and entries or masks that never apply.
+
+With each of them, a policy file would protect less than it seems to.
+"""
 
 from __future__ import annotations
 

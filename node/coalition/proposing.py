@@ -1,5 +1,6 @@
-"""Proposals of the next epoch on a running node: hand one in, list them, withdraw or decline one.
+"""The node's side of `comity coalition propose`, `proposals` and `withdraw`, with a summary of each proposed epoch.
 
+A member withdraws its own proposal, and declines that of another.
 People sign the draft in a file, as every epoch. The nodes pass it on with the signatures that it has. All
 functions run on the core.
 """

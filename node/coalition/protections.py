@@ -1,4 +1,7 @@
-"""What a policy does to an asset, read from its rules without any step, and what another policy would do less."""
+"""Compares two policies for `comity policy publish`: the drops, masks and rules that each asset loses or gains.
+
+A policy's effects on an asset are read from its rules, without any step.
+"""
 
 from __future__ import annotations
 

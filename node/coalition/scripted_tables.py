@@ -1,4 +1,4 @@
-"""Finds the assets that the scripts of a folder write with `comity.step`. The scripts are read, and never run."""
+"""Finds for `comity init` the assets that a folder's scripts write with `comity.step`, without running them."""
 
 from __future__ import annotations
 

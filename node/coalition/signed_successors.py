@@ -1,5 +1,6 @@
-"""Remembers which successor of each epoch an organization has signed from its home, and refuses to sign another one.
+"""Refuses to sign a second draft of the same epoch, and takes a signature back for `coalition sign --undo`.
 
+Remembers which successor of each epoch an organization has signed from its home, and refuses to sign another one.
 If all members signed two successors of one epoch, there would be two coalitions with one name. Every old member has to
 sign a successor, so one member that keeps to the first rules out the second. The member that drafts may draft again,
 because the others have signed at most one of its drafts (docs/spec/epochs.md section 5).

@@ -1,4 +1,4 @@
-"""The `[[tables]]` of a policy file: reads them as terms, doubts their names, and says them in words."""
+"""Reads a policy's `[[tables]]` for pooled queries (keys, measures, bins), warns of mistakes, and words the terms."""
 
 from __future__ import annotations
 

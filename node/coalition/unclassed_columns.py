@@ -1,4 +1,4 @@
-"""Finds the columns and assets that a policy leaves open: no class reaches them, or the classes of columns end there.
+"""Finds columns that look personal and have no class, and the assets or dbt models at which classes get lost.
 
 These are notes for people, and no warnings: a policy may well mean them.
 """

@@ -1,4 +1,4 @@
-"""Warnings about files and drafts, in the form in which `comity policy lint` gives them."""
+"""Defines the form of a warning about a file or a draft, as `comity policy lint` gives it. It checks nothing."""
 
 from __future__ import annotations
 

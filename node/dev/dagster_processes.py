@@ -1,4 +1,7 @@
-"""The processes that load a Dagster project: the bridge's program, which describes or runs it, and the webserver."""
+"""Starts Dagster for `comity dev` and `comity init`: the program that reads or runs a project, and the webserver.
+
+That program is part of the bridge.
+"""
 
 from __future__ import annotations
 

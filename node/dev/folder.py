@@ -1,4 +1,4 @@
-"""The coalition of `comity dev`: its names, its realm, its rules, and its folder.
+"""The folder of `comity dev`, with the checks for `--keep`, and the names, realm and rules of its coalition.
 
 It has three throw-away organizations, for one person to try. All their keys are in one user's folder, so they protect
 nothing from each other. Everything that they make is of the realm `preview/dev`. Several things make sure of that:

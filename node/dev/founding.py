@@ -1,4 +1,4 @@
-"""Founds the three throw-away organizations: homes, coalition, credentials, and a first decision.
+"""Founds the three throw-away members of `comity dev`: homes, free ports, coalition, credentials, a first decision.
 
 Real organizations would do this with commands, each on its own machine. Do not copy it for them: there, only the
 organization itself has its key.

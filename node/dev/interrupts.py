@@ -1,4 +1,4 @@
-"""Ctrl-C, and the signals that mean the same, for a command that has processes to end."""
+"""Handles Ctrl-C, SIGTERM and SIGHUP for a command that has processes to end, such as `comity dev`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process that ends with the process that started it, even if that one is killed.
+"""Ends a child process when its parent ends, even if the parent is killed. It also serves `--until-eof`.
 
 The standard input is a pipe from the process that started this one. The system closes the pipe when that process ends.
 Nothing is written to it.

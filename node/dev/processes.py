@@ -1,5 +1,6 @@
-"""Processes that end with the process that started them, however that one ends, and those of `comity dev`.
+"""Starts and stops the child processes of `comity dev` and the demo, and waits until their nodes vote.
 
+They end with the process that started them, however that one ends.
 Each has a pipe as its standard input. The process ends when the pipe is closed: a node by `--until-eof`, another
 program by `comity.node.dev.lifeline`. `comity dev` and the demo start their processes with this module.
 """

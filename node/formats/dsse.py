@@ -1,4 +1,7 @@
-"""Envelopes in the JSON form of DSSE v1. A record is such an envelope already, so nothing is signed again."""
+"""`comity lineage export --format dsse`: writes records as JSON envelopes of DSSE v1, and lists their public keys.
+
+A record is such an envelope already, so nothing is signed again.
+"""
 
 from __future__ import annotations
 

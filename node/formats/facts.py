@@ -1,4 +1,4 @@
-"""The facts that all formats tell: the decision on an output, and the versions behind a version.
+"""Reads the facts that in-toto, PROV and OpenLineage share: an output's governance facet, and a version's lineage.
 
 The records come from the node's own store or from a bundle that it has exported, so they are not verified again.
 """

@@ -1,4 +1,4 @@
-"""Statements of in-toto v1 with SLSA provenance v1 as their predicate, each in a DSSE envelope.
+"""`comity lineage export --format in-toto`: signs in-toto v1 statements with SLSA provenance v1, in DSSE envelopes.
 
 The node's key signs statements and records. DSSE signs the payload type with the payload, so the signature of a
 statement is never valid for a record.

@@ -1,5 +1,6 @@
-"""Run events of OpenLineage, made from a node's own records. `notify/lineage_outbox.py` says which records are due.
+"""Builds OpenLineage's run events from a node's own records: event types, facets, and names of jobs and datasets.
 
+`notify/lineage_outbox.py` says which records are due.
 A job makes one asset. A run is one attempt at one partition, or one refusal. The same record always gives the same run
 id, so a receiver can take an event twice.
 """

@@ -1,4 +1,4 @@
-"""A lineage as a document of W3C PROV, in the form PROV-JSONLD. The document is not signed.
+"""`comity lineage export --format prov`: writes a lineage as an unsigned document of W3C PROV, in PROV-JSONLD.
 
 A version is an entity, its making an activity, and the permit the plan of that activity. Members and requesters are
 agents.

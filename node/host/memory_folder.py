@@ -1,4 +1,4 @@
-"""The folder in memory, for plaintext of sealed assets that other programs have to open as files."""
+"""Prepares the folder in `COMITY_MEMORY_DIR` or `/dev/shm`, where programs open sealed assets as plain files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections to HTTP servers of others: directly, or through the proxy that the environment names.
+"""Opens HTTP connections to the servers of others, such as a webhook, and applies `HTTPS_PROXY` and `NO_PROXY`.
 
 HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY count as for other programs, in capital or small letters. Loopback
 addresses never go through a proxy. An https server is reached through a tunnel, so the proxy reads nothing.

@@ -1,5 +1,6 @@
-"""The lock that the process of a node holds from its first moment until it ends.
+"""Tells by `process.lock` whether a node's process runs, and by its socket which process to stop.
 
+The process holds the lock from its first moment until it ends.
 A node answers on its socket only after some seconds. Until then the lock tells programs that it is starting.
 """
 

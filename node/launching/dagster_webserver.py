@@ -1,5 +1,6 @@
-"""A client of Dagster's GraphQL that launches a run with a ticket. It limits answers, and puts errors into words.
+"""The GraphQL client of `comity launch`: finds the job, checks the partition, and launches a run with a ticket.
 
+It limits the answers of Dagster's webserver, and puts errors into words.
 It imports nothing of Dagster. To launch a run, you only need a key, a credential and an address.
 """
 

@@ -1,4 +1,4 @@
-"""The program of a local node: `python -m comity.node.local start|resume HOME LOCK`.
+"""Runs a developer's local node until it is idle: `python -m comity.node.local start|resume HOME LOCK`.
 
 `comity.node.client.local_node` starts it and holds the lock, which is a file descriptor that this program inherits. The
 program brings the project's rules into force, runs the node, and says so in one line of JSON. If the node runs already,

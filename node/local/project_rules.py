@@ -1,4 +1,7 @@
-"""The rules of a project, in force at its local node: the founding, and a new epoch for each change."""
+"""Founds a developer's local node on the project's policy, without reviews or sealing, and applies each later edit.
+
+Each change of the rules becomes a new epoch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Notices that something is new for pages and people: one look a second while anybody watches, none otherwise.
+"""Polls for changes that refresh open pages and wake the webhook: once a second, and only while anybody watches.
 
 The machines report at once when an own intent moves on, but they do not report what partners say. A look therefore
 compares the newest records of each kind that people are shown. Every watcher also asks again from time to time, and

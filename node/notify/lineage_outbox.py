@@ -1,4 +1,4 @@
-"""The outbox of OpenLineage events: a position in the node's own log, and the facts that no record has.
+"""Tracks which OpenLineage events are unsent, by a position in the node's log, and keeps facts that no record has.
 
 Those facts are the places of data and the failures of steps. `unsent` only reads; the other functions belong to the
 core.

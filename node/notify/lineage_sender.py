@@ -1,5 +1,6 @@
-"""Sends the events of one coalition's outbox to an OpenLineage endpoint: in order, and each at least once.
+"""Posts a coalition's OpenLineage events to the endpoint in order, retries them, and drops those that it rejects.
 
+Each event of the outbox is sent at least once.
 Events are made and sent in threads of their own. The worker thread only reads and stores the position.
 """
 

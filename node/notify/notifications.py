@@ -1,4 +1,4 @@
-"""Tells people what is new without their asking: what waits, how it ended, and which versions were found wrong.
+"""Chooses the webhook's events and fields: which intents wait, how they ended, and which versions were found wrong.
 
 The state of intents is read from the core, as the views read it. News is the difference between two looks. When a node
 starts, it reports again what waits, because nobody knows whether that was reported before, and later how it ended.

@@ -1,5 +1,6 @@
-"""Sends notifications to one URL, as JSON and one after the other: with a bounded queue, a signature and retries.
+"""Queues, signs and retries the webhook's messages, and makes the HTTP POST for them and for OpenLineage.
 
+Notifications go to one URL, as JSON and one after the other.
 The receiver cannot stop the node: notifications wait in a queue of a fixed length, and a thread of their own sends
 them. Only the status of a response and its `Retry-After` are read, and redirects are not followed.
 """

@@ -1,4 +1,4 @@
-"""Access to the page's server: limits and checks for requests, and the security headers of every answer.
+"""Checks Host, Origin, cookie and size of each request to the web page, and sets the cookie and security headers.
 
 This is an ASGI layer before the application. A page of another origin can make the browser send requests to this
 server: under that page's own origin, or under a host name that it has resolved to this machine. The headers Host and

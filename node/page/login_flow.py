@@ -1,5 +1,6 @@
-"""Logins through the organization's provider: the code flow with PKCE, and the rechecks that keep a session open.
+"""Logs people in to the web page by OpenID Connect, with code flow and PKCE, and rechecks their open sessions.
 
+The provider is that of the organization.
 The node stores nothing for a login that has only begun, so strangers can fill no table. The browser keeps a ticket in
 its tab. State, nonce and code verifier derive from that ticket and a secret of this process.
 """

@@ -1,4 +1,4 @@
-"""The routes of the page for a result that waits: its facts, and a look at its rows."""
+"""The page's routes for a result that waits for approval: its facts, and a preview of its rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The data that the page shows: views of the local API, with the meaning of each code. Functions of the core."""
+"""The page's data for waiting and decided requests, one intent, explanations, and the choice of a coalition.
+
+These are views of the local API, with the meaning of each code, and functions of the core.
+"""
 
 from __future__ import annotations
 

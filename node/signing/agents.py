@@ -1,4 +1,4 @@
-"""Signs what suspends, resumes and narrows an agent, in every coalition in which it has a credential.
+"""Signs the records of `comity agent suspend`, `resume` and `narrow`, in each coalition of the agent.
 
 Nothing takes a suspension back. So to resume or narrow is to issue a credential that continues the old one, under the
 same delegator. All records are signed before the first is published.

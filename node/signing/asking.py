@@ -1,4 +1,4 @@
-"""Turns the options of a command into steps to explain, and into the approvals and launch tickets that people sign."""
+"""Signs approvals, declines and launch tickets for people, and warns if their credential does not cover them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the code that a command names, asks the node about it, and signs or withdraws statements about it.
+"""Finds the code for `comity code review`, `author` and `show`, asks the node, and signs or withdraws statements.
 
 A signature covers only digests that were computed here: from a checkout, or from the SQL that is shown.
 

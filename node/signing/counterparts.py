@@ -1,4 +1,4 @@
-"""The records that vouch for the same key in the other coalitions of a home: credentials, and certificates of nodes."""
+"""Finds the credentials and node certificates that the same key has in the node's other coalitions."""
 
 from __future__ import annotations
 

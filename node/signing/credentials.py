@@ -1,4 +1,4 @@
-"""Signs credentials and revocations from the options of a command.
+"""Signs credentials and revocations for `comity credential issue` and `revoke`, and waits for acknowledgements.
 
 Names are completed with the member's domain. A delegated credential can only narrow the delegator's one. The delegator
 signs it; every other credential is signed by the organization.

@@ -1,5 +1,6 @@
-"""Signs for the commands with the key of an organization, a person or an agent, and delivers the records.
+"""Gives commands their node directory, signing key, passphrase and client; resolves short ids; delivers records.
 
+Signs for the commands with the key of an organization, a person or an agent, and delivers the records.
 A record is written to a file, published through the local node, or both.
 """
 

@@ -1,5 +1,6 @@
-"""The names that are in force in a coalition, and suggestions for names that are not.
+"""Warns if a command's option names a class, purpose, asset, member or person that the coalition does not know.
 
+It reads the names that are in force, and suggests the nearest.
 A name that nobody has published is not an error when it is signed, because a later epoch may bring it. Until then
 nothing that uses the name has an effect, so the person who signs gets a warning.
 """

@@ -1,4 +1,4 @@
-"""Previews of an organization: start one, say that it has passed, and end it with all that it has made.
+"""Checks for `comity preview` a preview's name and that it has passed; ends it by revoking rights and deleting data.
 
 A preview is a realm, such as `preview/pr-12`. Its credential gives no rights in production, and nothing that is made
 under it reaches production.

@@ -1,4 +1,4 @@
-"""Signs the records that an organization publishes under its own key, from the options of a command."""
+"""Signs consents, rules, waivers and transitions with an owner's key, and decodes a record for `record show`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The columns of a query with their sources, and the names that stand for columns which are not known."""
+"""Defines the result of tracing SQL, a query's columns with their sources, and the placeholders for unknown columns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads from the manifest of a dbt project which tables it has, with the asset names that dagster-dbt gives them.
+"""Reads a dbt manifest: its tables with dagster-dbt's asset names, their `meta.comity`, and their columns' sources.
 
 `dbt parse` writes the manifest to `target/manifest.json`, and dagster-dbt keeps the same content in memory. Neither dbt
 nor Dagster has to be installed here.

@@ -1,5 +1,6 @@
-"""Rewrites sqlglot's tree of a query so that its lineage agrees with the database, or ends at an unknown column.
+"""Adapts stars, UNPIVOT, unions, aliases and lambdas in a query before sqlglot traces its columns.
 
+Rewrites sqlglot's tree of a query so that its lineage agrees with the database, or ends at an unknown column.
 The result is only traced, and never run. `doubt()` stands wherever a value may come from anywhere in the query.
 """
 

@@ -1,5 +1,6 @@
-"""Finds the columns of tables that each column of a query is made from, for dbt's models and for agents.
+"""The entry point that traces a query's columns, with the fallback for SQL that cannot be read.
 
+Finds the columns of tables that each column of a query is made from, for dbt's models and for agents.
 A column is a source if its values can get into the result. Conditions, counts and orders are no sources. In doubt, a
 result has more sources. `tracing.py` does the work with sqlglot, which is imported at the first call.
 """

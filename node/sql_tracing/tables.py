@@ -1,4 +1,4 @@
-"""The tables that a query reads, in sqlglot's tree: their columns, and the most that the query can take from them."""
+"""Resolves the tables and CTEs of a query in sqlglot's tree: their columns, and the most that the query can read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The requests about indexes of subjects, for any client of a node."""
+"""Sends a version's index of subjects to the node, lists indexed versions, and fetches a permit's keys and lists.
+
+These requests work with any client of a node.
+"""
 # ruff: noqa: SLF001  # a subclass would lose the patience of the client that a step has
 # pyright: reportPrivateUsage=false
 

@@ -1,5 +1,6 @@
-"""The index of the people about whom a version holds decisions: how it is made, and how it is searched.
+"""Builds and searches the index of the people in a version, and decides which spellings of an id are equal.
 
+The index has the people about whom the version holds decisions.
 An index is one line of JSON, followed by the keyed hash of each subject in ascending order. The bridge makes it, and
 the node keeps it (`comity.node.home.subject_indexes`).
 

@@ -1,5 +1,6 @@
-"""The node's log: one line for each event, as JSON for programs or as text for people at a terminal.
+"""Writes the node's log lines, as JSON or as text for a terminal: cuts them, limits their rate, follows rotation.
 
+Each event has one line.
 The log never has bodies of records, tokens or keys. Texts of others are cut, and their invisible characters are
 escaped. The length of a line is limited, and so is the number of lines that others can cause.
 `log_catalogue` lists the events with their fields.

@@ -1,4 +1,4 @@
-"""The metrics of a node for Prometheus: one registry for each node.
+"""Registers the Prometheus series of each node in its own registry, with histogram buckets and a limit on labels.
 
 Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_at_scrape`).
 Labels are words of the protocol or names of members and coalitions, so their number is limited. A record's id, a path

@@ -1,4 +1,4 @@
-"""The metrics that are read from a node when somebody asks for them: its current state, not past events."""
+"""Reads a node's current state into gauges at each scrape, counts API requests, and notices that a node is idle."""
 
 from __future__ import annotations
 

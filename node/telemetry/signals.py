@@ -1,4 +1,4 @@
-"""The signals that end a node, and those that do not.
+"""Stops a node on SIGINT, SIGTERM or a closed terminal, and keeps it running on the signals of log rotation.
 
 Programs that rotate logs send SIGHUP, SIGUSR1 or SIGUSR2, each of which ends a process that does not expect it. A node
 logs them and goes on. A terminal that closes sends SIGHUP, too, and ends the node that was started in it. `nohup`

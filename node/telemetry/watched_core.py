@@ -1,4 +1,4 @@
-"""A node's core that logs and counts what its machines do. It decides nothing and changes nothing.
+"""Logs and counts a core's decisions, votes, admitted or rejected records, and epochs. It changes nothing.
 
 The machines are pure and have no log. Their inputs and outputs are observed here, in the same thread and between the
 same commits.

@@ -1,4 +1,4 @@
-"""The look of an officer at a result that waits: its columns, first rows, smallest groups, and what has changed.
+"""Previews a waiting result for its approver: columns, first rows, smallest groups, and what has changed.
 
 Rows are read in batches, and nothing is written. Groups and differences come from a hash of 64 bits for each row. Its
 keys are random for each look, so the author of a table cannot compute rows that hide each other beforehand.

@@ -1,4 +1,4 @@
-"""The types of columns on their way into an extract, and from the result of a query into a version.
+"""Converts Arrow and pandas types in the runner: into an agent's extract, and from a query's result into a version.
 
 An extract is Parquet, which has no durations, periods, or order of categories. Such values are written as text, and the
 view of the table casts them back. A column that cannot arrive is named by each query that reads it. `sandbox_types` is

@@ -1,4 +1,4 @@
-"""Confine this process: limits on every system, and on Linux also Landlock for files and seccomp for system calls.
+"""Confines the sandbox of an agent's SQL: resource limits, and on Linux Landlock for files and seccomp for calls.
 
 Nothing here can be undone by the process. docs/threats.md says what each part holds.
 """

@@ -1,5 +1,6 @@
-"""Obligations about values for an agent, who writes SQL and must learn neither a key's pseudonyms nor a list.
+"""Checks pseudonyms, masks and lists in an agent's extracts and results, and refuses copies of masked columns.
 
+An agent writes SQL, and must learn neither a key's pseudonyms nor a list.
 `extracts.py` reads and writes the tables. The node refuses tables whose pseudonyms come from an agent's values.
 
 Spec: docs/spec/execution.md section 12.2.

@@ -1,4 +1,4 @@
-"""Make an extract: read the verified versions, remove what the permit withholds, and record that it was served."""
+"""Makes and records an agent's extract, the permitted part of verified versions, and stores a result as a version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Dagster project that a runner loads when it first needs it, and whether its files have changed since."""
+"""Loads a Dagster project when an agent's runner first needs it, and notices when its files have changed."""
 
 from __future__ import annotations
 

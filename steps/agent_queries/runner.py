@@ -1,4 +1,6 @@
-"""The runner of one agent's queries, or of looks at results. Its node gives it jobs on the standard input.
+"""The process that does one agent's jobs, or previews results: caches extracts, and times out the sandbox's queries.
+
+Its node gives it jobs on the standard input.
 
     python -m comity.steps.agent_queries.runner SETTINGS
 

@@ -1,4 +1,6 @@
-"""The process in which an agent's SQL is parsed and run. It sees the extracts of one agent, and nothing else.
+"""The process that parses and runs an agent's SQL in DuckDB, and cuts the answer's rows and cells to their limits.
+
+It sees the extracts of one agent, and nothing else.
 
     python -m comity.steps.agent_queries.sandbox FOLDER MEMORY_MB CPU_S
 

@@ -1,4 +1,4 @@
-"""The types of columns in the sandbox: how it reads an extract, and how it writes a result without losing a value.
+"""Casts DuckDB's types in the sandbox, to read an extract and to write a result to Parquet without losing a value.
 
 `column_types` is the other end, in the runner. This module imports no library, because the sandbox imports it.
 """

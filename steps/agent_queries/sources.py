@@ -1,4 +1,4 @@
-"""Find a version in the places that `[agents] data` names, and read it once the node has admitted its content.
+"""Finds a version in the folders and DuckDB files of `[agents] data`, and reads it once the node admits its content.
 
 Nothing is written there. A name only says where to look: the digest decides whether data are the version.
 """

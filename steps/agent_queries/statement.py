@@ -1,4 +1,4 @@
-"""Read an agent's statement: whether it is one query, which tables it names, and where its columns come from.
+"""Refuses an agent's SQL that is no query or calls a forbidden table function; lists its tables and column sources.
 
 Nothing here keeps data safe: a query only ever sees the tables that were registered for it.
 """

@@ -1,4 +1,4 @@
-"""The types that the columns of a table have in an agent's SQL. Records name none, so they are read from a version."""
+"""Tells an agent the SQL types of a table's columns. Records name none, so they are read from a version's rows."""
 
 from __future__ import annotations
 
