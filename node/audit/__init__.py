@@ -1,1 +1,1 @@
-"""Reports for auditors and statements of usage: folders that a node signs, and that a stranger checks."""
+"""`comity audit` and `comity usage`: write folders that a node signs, and check them for `comity verify`."""

@@ -1,4 +1,4 @@
-"""Adverse records about the keys, approvals and versions that a row rests on, whenever they were written.
+"""Finds a row's "Found since" (revoked keys and approvals, wrong versions, of any time), reviews and vouchers.
 
 The functions of the judgement say whose word counts, so a report names the same records as `comity why`.
 """

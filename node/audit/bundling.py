@@ -1,4 +1,7 @@
-"""Write bundles of many targets from a store. The records are not verified again: `comity verify` does that."""
+"""Writes a report's bundles from a store, fetches missing records, and splits large bundles.
+
+The records are not verified again: `comity verify` does that.
+"""
 
 from __future__ import annotations
 

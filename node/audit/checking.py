@@ -1,4 +1,4 @@
-"""Checks the folder of a report without a node: it derives each file again from the verified records.
+"""`comity verify FOLDER`: derives a report's rows, CSV and page again from the verified records, without a node.
 
 Spec: docs/spec/report.md.
 """

@@ -1,4 +1,4 @@
-"""Derive from the files of a report whether its log is whole.
+"""Checks from a report's files that its log is whole: checkpoints, headers, missing and late records.
 
 `comity audit` and `comity verify` call the same function, which believes only what is signed.
 """

@@ -1,4 +1,4 @@
-"""Check that the history in a report continues the one in an earlier report."""
+"""`--after`: opens an earlier report, checks that a report's log continues it, and explains a break."""
 
 from __future__ import annotations
 

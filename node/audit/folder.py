@@ -1,5 +1,6 @@
-"""A folder that a node signs: some files, a statement with their digests, and a bundle that proves the statement.
+"""Creates a report's folder (`--out`), signs the digests of its files, and detects changed or missing files.
 
+The folder has some files, a statement with their digests, and a bundle that proves the statement.
 The signature is an `observation` that no store holds. It names the digest of the statement as the text that was shown.
 
 Spec: docs/spec/report.md section 2.

@@ -1,4 +1,4 @@
-"""The files in which a report holds the logs of its node, and the keys under which their checkpoints count.
+"""Reads a report's `log/` folder, decides which witnesses' keys count, and finds the period's range in the log.
 
 Spec: docs/spec/report.md section 3.
 """

@@ -1,4 +1,7 @@
-"""The result of the check of a report's log. `completeness` derives it, and `headline` puts it into words."""
+"""Holds the result of the check of a report's log, and gives `enforced`, `timeline` and `log` of `--json`.
+
+`completeness` derives it, and `headline` puts it into words.
+"""
 
 from __future__ import annotations
 

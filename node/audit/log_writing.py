@@ -1,4 +1,4 @@
-"""Check a store against its signed headers, and write its logs into the folder of a report."""
+"""Checks a store against its signed headers, and writes a report's `log/` folder, also the short one of `--after`."""
 
 from __future__ import annotations
 

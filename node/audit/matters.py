@@ -1,4 +1,4 @@
-"""Find the matters of a period among records, each with the records about it that its rows need."""
+"""Selects the requests and copies of a report's period, each with the votes, answers and versions for its rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the node's own records of a period that need a row, and have none.
+"""Checks that a report leaves out no row: finds own records of the period that need a row, and have none.
 
 Spec: docs/spec/report.md section 5.
 """

@@ -1,4 +1,4 @@
-"""The page of a report: one HTML file without scripts, to read and to print.
+"""Writes `report.html` with its totals, chart and tables: one file without scripts, to read and to print.
 
 `comity verify` writes it again, and compares the bytes. So its wording is frozen (`statement.FORM`).
 """

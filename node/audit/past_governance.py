@@ -1,4 +1,4 @@
-"""The epochs, policies and people behind the rows of a report, as they were at the time of each decision."""
+"""Looks up the epochs, classes and causes of a report's rows at each decision's time, and names people (`--names`)."""
 
 from __future__ import annotations
 

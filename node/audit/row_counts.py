@@ -1,4 +1,4 @@
-"""Counts the rows of a report for its page."""
+"""Counts a report's rows by day, outcome and purpose, and chooses the rows that its page shows."""
 
 from __future__ import annotations
 

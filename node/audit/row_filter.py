@@ -1,4 +1,4 @@
-"""The question that a report answers, and the rows that answer it."""
+"""Filters a report's rows: `--class`, `--asset`, `--purpose`, `--person`, `--agent`, `--partner`, `--outcome`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A row of a report, and its plain words. `rows_from_records` derives rows from records."""
+"""Defines the columns and outcomes of a report's rows, and words each row. `rows_from_records` derives the rows."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The rows of a report, as a function of records. A node writes them from its store, and a stranger from the bundles.
+"""Derives a report's rows from records: outcome, approvers, reviewers, withheld columns, versions and copies.
 
+A node derives them from its store, and a stranger from the bundles.
 A *matter* is an intent, or a statement about copies or results, with the records about it. These records and
 the findings on them are the targets of a bundle. Every other record that a row needs is among their dependencies.
 """

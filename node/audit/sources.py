@@ -1,4 +1,4 @@
-"""Open a home for a report: its store, the key of its node, and the running node, which asks the other members."""
+"""Opens a home's store for a report, asks members for votes, waits for witnesses, and signs with the node's key."""
 
 from __future__ import annotations
 

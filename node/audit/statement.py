@@ -1,4 +1,4 @@
-"""The statement of a report, and the files that it has to list.
+"""Defines and reads a report's `statement.json`: the number of its form, and the files that it has to list.
 
 Spec: docs/spec/report.md section 2.
 """

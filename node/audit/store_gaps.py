@@ -1,4 +1,4 @@
-"""Find records that a store should have and lacks, and the times and steps that no record covers."""
+"""Finds records that a store lacks, by own numbers and partners' votes, and lists what a report does not cover."""
 
 from __future__ import annotations
 

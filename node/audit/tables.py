@@ -1,4 +1,4 @@
-"""The bytes of a report's tables and policies. The writer and the verifier both make them."""
+"""Encodes `decisions.csv`, `decisions.jsonl` and `policies/` of a report, for the writer and for the verifier."""
 
 from __future__ import annotations
 

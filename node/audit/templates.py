@@ -1,4 +1,4 @@
-"""The templates of reports: the demands of a law or a review, each beside the records that answer it."""
+"""Loads `comity audit --template`: the demands of a law or a review, each beside the records that answer it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The changes of control in a report's period, and the reasons why its headline cannot be green.
+"""Lists a report's changes of control (audit mode, rules, members, restores, prunings), and the doubts they raise.
 
+A doubt is a reason why the headline cannot be green.
 All of it follows from signed records, so `comity verify` derives it again.
 """
 

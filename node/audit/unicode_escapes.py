@@ -1,4 +1,4 @@
-"""Escapes for a report that are the same under every Python, whichever version of Unicode that knows."""
+"""Escapes invisible characters in a report alike under every Python, whichever version of Unicode that knows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A statement of governed materializations, and its comparison with the records of the member that pays for them."""
+"""`comity usage`: counts materializations, rows and bytes, and disputes lines that the payer's records contradict."""
 
 from __future__ import annotations
 

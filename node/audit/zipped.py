@@ -1,4 +1,4 @@
-"""A report in a zip file.
+"""Unpacks a zipped report for `comity verify` and `--after`, and refuses unsafe or oversized zip files.
 
 The auditor opens the page with another program than the one that verifies it. So a zip file is refused if programs or
 systems could unpack it differently.

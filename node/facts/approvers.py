@@ -1,5 +1,6 @@
-"""Says who may approve what, before anybody signs an approval. The functions that judge an approval give the answer.
+"""Says who may approve an intent, lists its approvals, and explains why an approval does not count.
 
+The functions that judge an approval give the answer, also before anybody signs.
 Functions of the core, run in its thread. The answers are what this node's own vote would say now. The other members
 judge by the records that they hold when they are asked.
 """

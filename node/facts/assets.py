@@ -1,4 +1,4 @@
-"""The ids of assets, and what the governance in force says about an asset."""
+"""Adds or removes the member in an asset's name, and says whether a policy in force covers the asset."""
 
 from __future__ import annotations
 

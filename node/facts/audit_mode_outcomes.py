@@ -1,4 +1,4 @@
-"""How steps under observation would have been decided, as the node has noted it."""
+"""Reads the node's notes on how steps in audit mode would have been decided."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the credential and the realm for runs that name no credential and bring no ticket, or that name a preview.
+"""Picks the node's automation credential and realm for runs without a credential or ticket, and for previews.
 
 Functions of the core. The realm is production, unless the node's automation has only ever been given previews, as in
 the coalition that `comity dev` makes.

@@ -1,4 +1,4 @@
-"""The causes of an outcome, for people and programs. The cause that decides comes first."""
+"""Selects and orders the causes of an outcome for people and programs: those that refuse, defer, then restrict."""
 
 from __future__ import annotations
 

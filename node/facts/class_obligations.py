@@ -1,4 +1,4 @@
-"""The obligations of a claim, with the keys by which a table's columns are matched to a class.
+"""Adds to a permit's obligations the keys by which a table's columns are matched to a class.
 
 Spec: docs/spec/policy.md section 6.6.
 """

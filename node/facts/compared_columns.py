@@ -1,4 +1,4 @@
-"""The classed columns of a permitted step's inputs. The step compares their values with those of its outputs.
+"""Lists the classed input columns that a permitted step compares with its outputs, to find copies of columns.
 
 Spec: docs/spec/lineage.md section 6.1.
 """

@@ -1,4 +1,4 @@
-"""Which evidence a coalition appraises, and whether the evidence of an intent is still good.
+"""Says which evidence a coalition appraises, which tier a dry run supposes, and when an intent needs new evidence.
 
 Spec: docs/spec/evidence.md sections 2 and 4.
 """

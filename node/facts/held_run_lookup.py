@@ -1,4 +1,4 @@
-"""The runs that an orchestrator holds in its queue, as the node remembers them."""
+"""Reads the node's entries on runs that an orchestrator holds in its queue. The list omits those unasked for a day."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Says who can put their name to a held run, which nobody has asked for with a key of their own.
+"""Says who can sign a launch ticket for a held run that nobody launched with their own key, and why others cannot.
 
 A click in an orchestrator proves nothing about the person. Policy may want to know the person, and then defers the step
 until there is a launch ticket. Somebody signs that ticket for the held run, and the run goes on under their credential.

@@ -1,4 +1,4 @@
-"""The standing of intents as this node knows it, and which newer request has replaced one. Nothing is stored.
+"""Derives an intent's standing, votes, inputs and classes, and whether it is replaced or outdated. Nothing is stored.
 
 A partner's intent is pursued at its own node. This node has only the records that reached it: decisions on the intent,
 and the votes, this organization's among them.

@@ -1,4 +1,4 @@
-"""Whether the newest version of a list can be relied on.
+"""Refuses steps and copies that rely on a list of people whose newest version predates audit mode or a restore.
 
 Somebody may have withdrawn after a backup, or while the list was in audit mode. Work that rests on such a list waits
 until the list is made again, or the restore is confirmed (docs/spec/crossing.md section 6).

@@ -1,4 +1,4 @@
-"""The columns of a version that a line in `policy.toml` has come to replace.
+"""Finds the columns of an existing version that a newer line of `policy.toml` masks, pseudonymizes or generalizes.
 
 Such a line takes from its column the class for which rules drop it. So no class guards the real values in an earlier
 version, and the node lets no step read that version.

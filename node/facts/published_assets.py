@@ -1,4 +1,4 @@
-"""The assets that partners publish, and the governance state of a version. Functions of the core."""
+"""Lists the assets that partners publish, with their newest sound versions and states. Functions of the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The questions of pooled queries, their versions at this node, and whether a site takes them. Functions of the core.
+"""Lists the questions of pooled queries and their versions, and says why a site declines one. Functions of the core.
 
 Spec: docs/spec/pooling.md section 3.
 """

@@ -1,4 +1,4 @@
-"""Checks whether steps and policies fit into the records of an edition, and says in words what there is too much of."""
+"""Refuses a step with too many assets, columns or inputs for the coalition's edition, and words a policy's excess."""
 
 from __future__ import annotations
 

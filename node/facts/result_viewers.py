@@ -1,4 +1,4 @@
-"""The people who may see the rows of a result. Functions of the core.
+"""Says who may see the rows of a result that waits for approval (`comity release show`). Functions of the core.
 
 Spec: docs/spec/policy.md section 8.3.
 """

@@ -1,5 +1,6 @@
-"""Results: own versions whose copies need the approval of each version, their copies, and what has changed since.
+"""Finds results that need approval before a copy (`each_version`), and says if they are copied, replaced or outdated.
 
+A result is an own version whose copies need the approval of each version.
 `comity.node.clearance.copy_status` has their states. Functions of the core.
 
 Spec: docs/spec/policy.md section 8.2.

@@ -1,4 +1,4 @@
-"""Whether a credential or another record is in force: what has taken it back or replaced it, and who knows that.
+"""Says whether a record is revoked, suspended, expired or replaced, and which members acknowledged a revocation.
 
 Functions of the core.
 """

@@ -1,4 +1,6 @@
-"""Which versions are sealed, and which inputs a permit names. Functions of the core.
+"""Says which versions are sealed, which inputs a permit names, and whether the attested process asks for the keys.
+
+Functions of the core.
 
 Spec: docs/spec/sealing.md.
 """

@@ -1,4 +1,4 @@
-"""The answer to a step in one coalition, from the standing of its intent."""
+"""Builds one coalition's answer to a step from its intent's standing: outcome, causes, needs and permitted outputs."""
 
 from __future__ import annotations
 

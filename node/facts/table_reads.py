@@ -1,4 +1,4 @@
-"""Tells whether a table in an engine holds a governed asset, by the places that writers have reported."""
+"""Finds the governed assets in an engine's table that a step reads without declaring them, by writers' reports."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The work behind a version, whether it counts as lineage here or is outdated, and whether a report on it counts.
-
-A version stays as it was made when policies become stricter. If it holds columns that they withhold, the node asks for
-no step that reads it until its writer makes it again. This is the node's own check: voters do not repeat it.
-"""
+"""Looks up a version's work and twins, and whether its permit, reports or audit mode keep it from being lineage."""
 
 from __future__ import annotations
 
@@ -205,6 +201,9 @@ def require_up_to_date(
     core: CoalitionCore, asset: str, partition: str, realm: str, kept: frozenset[str] | None
 ) -> None:
     """Check that the newest version of an input holds no column that policy withholds today.
+
+    A version stays as it was made when policies become stricter. If it holds columns that they withhold, the node asks
+    for no step that reads it until its writer makes it again. This is the node's own check: voters do not repeat it.
 
     Raises:
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.

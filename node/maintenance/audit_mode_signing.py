@@ -1,4 +1,4 @@
-"""Sign each change of audit mode before it counts.
+"""Signs each start, change and end of audit mode into the log before it counts, and again each day.
 
 `observed.json` is the wish. The node signs it in each coalition, and then notes it under `signed` in `governed.json`.
 An asset is in audit mode if both cover it. All of this runs in the worker's thread.

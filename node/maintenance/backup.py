@@ -1,4 +1,4 @@
-"""Backups of a node: one file with everything that a new home needs, except the keys that sign.
+"""`comity node backup` and `restore`: writes and unpacks one file with all that a home needs, except signing keys.
 
 A backup is a tar archive. Its first file, `backup.json`, lists every other file with its size and digest. You can make
 a backup while the node runs.

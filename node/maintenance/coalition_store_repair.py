@@ -1,4 +1,4 @@
-"""Writes the records that one coalition lacks because the node stopped between the stores of two.
+"""Repairs a crash between two coalitions' stores: writes missing starts, versions and checks, and withdraws intents.
 
 The node checks a request in all of its coalitions before it writes the first record. So a record in one store shows
 that its twin was due in the others. The node repairs before it answers a request, and whenever it opens a coalition.

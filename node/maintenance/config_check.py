@@ -1,4 +1,4 @@
-"""Check the files that a node needs before it starts: settings, keys, tokens, card and coalition file.
+"""`comity config check`: checks the settings, keys, tokens, card and coalition file that a node needs to start.
 
 The check also compares the files: a name in the settings that is in no other file is probably misspelt.
 """

@@ -1,5 +1,6 @@
-"""Find what is wrong with a node and its home, and which command repairs it. The doctor changes nothing.
+"""`comity node doctor`: runs the checks for each coalition, and merges their findings. The doctor changes nothing.
 
+A finding says what is wrong with a node or its home, and which command repairs it.
 This module orders the checks. They are in `doctor_home` (files and their contents), `doctor_machine`
 (clock, port, disk, store, packages), `doctor_workers` (programs that run steps), `doctor_page` (the web page behind a
 proxy) and `doctor_node` (answers of a running node). If a check needs something that is not sound, it is not tried, and

@@ -1,4 +1,7 @@
-"""The doctor's checks of the files in a home: who may read them, whether they are sound, and whether they match."""
+"""The doctor's checks of a home: permissions, keys, tokens, card, coalition, certificate, policies, wildcard copies.
+
+They say who may read the files, whether these are sound, and whether they match.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The doctor's checks of the running node: whether it answers, which members it reaches, and which records it holds."""
+"""The doctor's checks of the running node: epoch, peers, quorum, witnesses, credentials, consents, outdated assets.
+
+The first check is whether the node answers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The doctor's checks of the programs that run governed steps: workers, and whether they could read the node's keys."""
+"""The doctor's checks of workers: their port, certificate and tokens, and whether Dagster can read the node's keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The coalition's files in a home: the coalition file with its records, and the roots of every epoch.
+"""Writes a home's coalition file and roots, and updates them with the epochs, keys and addresses that the node learns.
 
 Joining a coalition writes them, and a running node brings them up to date. So the files that a home hands out are never
 older than what its node decides by. Roots of earlier epochs stay, for bundles that end before the newest epoch.

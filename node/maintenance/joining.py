@@ -1,4 +1,4 @@
-"""Join a coalition or its next epoch: what a home takes from a coalition file, and what is left to do."""
+"""`comity coalition join`: checks a coalition file or its next epoch, takes it into the home, and says what is left."""
 
 from __future__ import annotations
 

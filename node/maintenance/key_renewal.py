@@ -1,4 +1,4 @@
-"""New keys for a node, and the records that are signed again for them: its certificate, and its old key's credentials.
+"""`comity key renew`: gives a node new keys, also after loss or theft, and signs certificate and credentials again.
 
 A node gets new keys when it is restored from a backup, when its key was lost or stolen, and whenever its organization
 wants so (docs/recovery.md).

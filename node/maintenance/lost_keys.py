@@ -1,4 +1,4 @@
-"""Replace a key of a person, an agent or a code location that was lost or stolen.
+"""`comity key lost` and `stolen`: replaces the key of a person, an agent or a code location.
 
 All credentials of the old key are revoked, and a new key can get the same authority.
 """

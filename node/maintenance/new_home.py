@@ -1,4 +1,4 @@
-"""Make the home of a node: keys, tokens, settings, and the card."""
+"""Makes a node directory for `comity init` and `comity node init`: keys, tokens, settings, and the card."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decide which records of past decisions a node no longer needs, and remove them from its store.
+"""`comity node prune`: decides which records of past decisions a node no longer needs, and removes them.
 
 These records stay:
 

@@ -1,4 +1,7 @@
-"""Notes a restore in a home, lists what waits after it, and confirms that. The node may run, and need not."""
+"""Notes and confirms a restore, and lists the lists and credentials that wait after it, also for the doctor.
+
+The node may run, and need not.
+"""
 
 from __future__ import annotations
 

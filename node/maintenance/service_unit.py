@@ -1,4 +1,4 @@
-"""The unit of systemd for a node: that of `deploy/`, for the user, the program and the home of this machine."""
+"""Writes the systemd unit for `comity init`: that of `deploy/`, with this machine's user, program and home."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every stable code with its texts, read from causes.json, and the search for a code.
+"""Loads every stable code with its texts from causes.json, and suggests similar codes for `comity cause`.
 
 `comity cause`, `comity why`, the messages of the local API, the people's page, docs/reference/causes.md and the
 tables of docs/spec/causes.md are made from that file.

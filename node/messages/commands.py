@@ -1,4 +1,4 @@
-"""Completes the commands in a text for people, so that they work in the home that the text is about."""
+"""Adds `--coalition` or `--home` to the commands in a message, and lists the commands that need these options."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a member gets no copy of a version, and what would help."""
+"""Words why a partner gets no copy of a version, and what would help, such as `comity release approve`."""
 
 from __future__ import annotations
 

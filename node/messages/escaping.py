@@ -1,4 +1,4 @@
-"""Makes texts of records safe to show.
+"""Escapes control and invisible characters of records for terminals and JSON, and quotes words for the shell.
 
 A partition, a step or a reason has the text that its author wrote. On a terminal, such a text could move the cursor,
 turn the direction of reading, or begin a line that looks like one of Comity's.

@@ -1,4 +1,4 @@
-"""Words for the versions of pooled queries, and for extracts."""
+"""Names answers, pooled figures and extracts in messages, and advises how to ask a pooled query again."""
 
 from __future__ import annotations
 

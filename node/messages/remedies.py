@@ -1,4 +1,4 @@
-"""Fills in the commands of a code's page for one cause or need, so that people can run them as shown.
+"""Fills placeholders such as ASSET and INTENT in the commands suggested for a cause or need, so that they run.
 
 Values that only the reader knows (a key, a file, a credential) stay words in capitals.
 """

@@ -1,4 +1,4 @@
-"""Causes, needs and obligations in one sentence each, for people.
+"""Fills in the sentence of a cause, need or obligation, and words standings and why an approval does not count.
 
 Programs read code and parameters; nothing is ever parsed from these words. The sentences are in causes.json. A code of
 a policy has no sentence here and is shown as it is.

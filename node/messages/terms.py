@@ -1,4 +1,4 @@
-"""Codes with their parameters, between records and the words of the API."""
+"""Converts causes, needs and obligations between records and the API, picks a policy's sentence, and checks codes."""
 
 from __future__ import annotations
 

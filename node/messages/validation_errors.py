@@ -1,4 +1,4 @@
-"""Values that do not fit a form, in words for people. msgspec names the types of JSON, and the place as a path."""
+"""Rewrites msgspec's validation errors, with their JSON types and paths, to say which field is wrong and why."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agents of a node as people see them: their credentials, and their calls. Functions of the core."""
+"""`comity agent list` and `show`: finds agents by name, with their credentials and calls. Functions of the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The lists of the local API, each with the entries that the reader has chosen. Functions of the core."""
+"""Filters the API's lists of intents, decisions, waiting, credentials, revocations, transitions, releases and lineage.
+
+Functions of the core.
+"""
 
 from __future__ import annotations
 

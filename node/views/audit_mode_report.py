@@ -1,4 +1,4 @@
-"""The report on the assets under observation: how their steps would have been decided, and what to do about it."""
+"""`comity audit-mode report`: how steps would have been decided, which columns lack a class, and what to do next."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The code of a checkout or of an intent, for somebody who looks at it or is about to sign. Functions of the core."""
+"""`comity code`: compares the code of a checkout or an intent with waiting requests, and says if a review would count.
+
+It serves somebody who looks at the code, or is about to sign. Functions of the core.
+"""
 
 from __future__ import annotations
 

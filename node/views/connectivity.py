@@ -1,4 +1,4 @@
-"""The members that cannot meet, by the addresses that a running node knows and by the connections that it has seen.
+"""Explains in `comity node status` which members cannot meet or depend on a relay, by addresses and seen connections.
 
 A node sees only its own connections. Other members may know addresses that it does not, so their votes count more.
 """

@@ -1,4 +1,4 @@
-"""When the organization's own credentials end, so that somebody can renew them in time. Functions of the core."""
+"""Finds when the organization's credentials expire, for the metric and the page's notice. Functions of the core."""
 
 from __future__ import annotations
 

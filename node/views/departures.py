@@ -1,4 +1,4 @@
-"""The effects of a member's departure on this organization: data, consent, credentials and open intents.
+"""Counts the data, consent, credentials and open intents that are affected here when a member leaves or is dismissed.
 
 These are functions of the core, and run in its thread. They read what this node knows.
 """

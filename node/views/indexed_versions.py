@@ -1,4 +1,4 @@
-"""The versions of this organization that hold decisions about single people, as their records describe them.
+"""Lists for `comity why --subject` the own versions that hold decisions about single people, from their records.
 
 The list comes from the records and not from the indexes, so a lost index is noticed. These are functions of the core.
 """

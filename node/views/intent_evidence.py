@@ -1,4 +1,4 @@
-"""The evidence of an intent, and the line of its appraisal that decides the tier."""
+"""Shows an intent's evidence, the check that limits its trust tier, and whether publishers recognise its code."""
 
 from __future__ import annotations
 

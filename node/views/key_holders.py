@@ -1,4 +1,4 @@
-"""Everybody who got a key of a sealed asset, by the records of its writer. Functions of the core."""
+"""Lists for `comity uses` everybody who got a key of a sealed asset, by its writer's records. Functions of the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lineage: a version and the versions that it was made from, and the bundle that proves it.
+"""`comity lineage show` and `export`: lists a version and its ancestors, and builds the bundle that proves them.
 
 These are functions of the core, and run in its thread. They name missing records of other members, so that the
 service can fetch them.

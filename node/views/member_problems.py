@@ -1,4 +1,4 @@
-"""Faults of identity and of the network, told apart: why a member's nodes do not meet this one, and what helps.
+"""Explains a member's problem in the status, with its cure: certificates, duplicate nodes, connections, misbehaviour.
 
 These are functions of the core.
 """

@@ -1,5 +1,6 @@
-"""The state of a node as JSON values. These are functions of the core, and run in its thread.
+"""Builds the JSON of `comity node status`, the coalition, its credentials, and the governed assets' patterns.
 
+These are functions of the core, and run in its thread.
 Lists are bounded, and begin with the newest entry. `comity.node.client.answers` describes each field.
 """
 

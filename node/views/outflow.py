@@ -1,5 +1,6 @@
-"""The data that have left this organization lately, as far as records tell. Functions of the core.
+"""Lists for the web page the data that left lately: copies, answers, partners' uses, agents' queries and effects.
 
+It knows only what records tell. Functions of the core.
 The page asks again after each change, so each record is read only once after the start of the node. It is read without
 another check, because it was verified when it was stored.
 """

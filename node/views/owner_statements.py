@@ -1,4 +1,4 @@
-"""Statements of owners about their data: transitions and consents. Functions of the core."""
+"""Lists owners' transitions and waivers (`comity transition list`), and their consents. Functions of the core."""
 
 from __future__ import annotations
 

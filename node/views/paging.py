@@ -1,4 +1,4 @@
-"""Selects the entries of a list: the newest ones, or those that a reader has chosen, page by page.
+"""Cuts the API's lists into pages, the newest first, and matches entries by time, asset, class, person and outcome.
 
 If nothing is chosen and there are very many entries, each member gets an equal share. So no member can hide the records
 of another. The time of a record is what its author says, and may lie years ahead.

@@ -1,4 +1,4 @@
-"""Tries the policies of a draft before anybody signs them: on a step to come, and on past decisions.
+"""`comity policy test`: tries a draft's policies before anybody signs them, on a step to come and on past decisions.
 
 A draft takes the place of the policies in force, and everything else stays: the code that votes judges. Nothing is
 stored or sent. These are functions of the core, and run in its thread.

@@ -1,4 +1,7 @@
-"""The agreements to copies for partners, and the copies that still wait for one. Functions of the core."""
+"""Lists approved and waiting copies for partners, for `comity release list`, `waiting` and `why`.
+
+Functions of the core.
+"""
 
 from __future__ import annotations
 

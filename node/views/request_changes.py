@@ -1,4 +1,4 @@
-"""The code of a request, and the differences between the request and the last one that somebody approved."""
+"""Tells an approver who wrote and reviewed a request's code, and what has changed since the last approval."""
 
 from __future__ import annotations
 

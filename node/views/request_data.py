@@ -1,4 +1,4 @@
-"""The data that a request reads and writes: their classes and columns, as far as records name them."""
+"""Tells an approver which data a request reads and writes: the owners, classes and columns that records name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request as a few labelled facts, for the person who is asked to approve it. Functions of the core.
+"""Builds the facts that an approver reads: who asks, what is withheld, who gets the data. Functions of the core.
 
 The page and `comity approve` show the same facts. They follow from the records that this node holds, and nobody signs
 them. For an open request, the node judges its own last vote again as if all needs were met.

@@ -1,4 +1,4 @@
-"""Lines of a request's facts. Names that others chose are kept apart from Comity's words."""
+"""Joins and shortens the names and lines in an approver's facts, and keeps others' names apart from Comity's words."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A result as labelled facts, with the people who may see and answer it. Functions of the core."""
+"""Describes a waiting result for `comity release show` and the page: content, recipients, and who may see and answer.
+
+Functions of the core.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The uses of an asset, the copies that partners got, and the assets that were made from it. Functions of the core.
+"""`comity uses`: who read an asset, which partners got copies, and what was made from it (`--made`).
 
+Functions of the core.
 Each answer comes from a generator. It yields None between two portions of the records, so that votes do not wait.
 The records are read without another check: each was verified when it was stored.
 """

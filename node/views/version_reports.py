@@ -1,4 +1,4 @@
-"""The reports for and against a version. A function of the core."""
+"""`comity verification list`: the reports for and against a version, and which count. A function of the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Everything that waits, with what would help, and how it differs from similar entries. Functions of the core."""
+"""`comity waiting`: collects the intents, held runs, reviews and copies that wait, each with what would help.
+
+An entry also says how it differs from similar entries. Functions of the core.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why something is as it is: the intents behind a run, an asset or an id, with their decisions and results.
+"""`comity why`: finds the run, asset, column or id that is meant, and gathers its intents, decisions and results.
 
 These are functions of the core, and run in its thread. The answer has the views of `intent` and `decision`, and the
 work that followed. The command writes the sentences for people.

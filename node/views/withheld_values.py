@@ -1,4 +1,4 @@
-"""The values that obligations left out of this organization's tables. They stay on this node, for some days."""
+"""`comity withheld`: pages the values that obligations left out of own tables. They stay on this node for some days."""
 
 from __future__ import annotations
 
