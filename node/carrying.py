@@ -143,7 +143,7 @@ class _VoucherCollector:
         )
         return [crossing for version in wanted for crossing in version.crossings]
 
-    def _under_way(self) -> list[ToVouch]:
+    def _crossings_under_way(self) -> list[ToVouch]:
         """The crossings of the intents that wait, or may still begin."""
         core, now = self.upper.core, self.upper.core.clock.now()
         crossings: list[ToVouch] = []
@@ -156,7 +156,7 @@ class _VoucherCollector:
     async def _round(self, crossed: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
         """Take back the vouchers that no longer hold, and collect those that are due."""
         upper, core = self.upper, self.upper.core
-        under_way = await upper.call(self._under_way)
+        under_way = await upper.call(self._crossings_under_way)
         crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
         checks: dict[bytes, CrossingCheck] = {}
         for at in range(0, len(crossings), AT_ONCE):
@@ -186,7 +186,7 @@ class _VoucherCollector:
         core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
         for entry, check in checks.items():
             if check.objection is not None:
-                self._note([entry], check.objection)
+                self._note_why_missing([entry], check.objection)
         if taken_back := carrier.to_take_back(checks, now, doubted):
             log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
         if records := [*carrier.newer_epochs(now), *taken_back]:
@@ -211,7 +211,7 @@ class _VoucherCollector:
             return clear(voucher_request(self.lower.core, crossings))
         except NotCleared as refusal:
             entries = [crossing.entry(self.upper.core.coalition) for crossing in crossings]
-            self._note(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
+            self._note_why_missing(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
             return None
 
     async def _collect(self, collection: PendingVoucher) -> None:
@@ -243,7 +243,7 @@ class _VoucherCollector:
     def _publish(self, collection: PendingVoucher) -> bool:
         """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
         if not collection.is_complete:
-            self._note(collection.request.statement.entries, collection.lack())
+            self._note_why_missing(collection.request.statement.entries, collection.lack())
             return False
         cleared = self._cleared(collection.request.crossings)
         if cleared is not None:
@@ -251,10 +251,10 @@ class _VoucherCollector:
         return cleared is not None
 
     def _sign(self, cleared: Cleared[Literal["voucher"]], collection: PendingVoucher) -> None:
-        self._note(collection.request.statement.entries, None)
+        self._note_why_missing(collection.request.statement.entries, None)
         self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
 
-    def _note(self, entries: Sequence[bytes], cause: Cause | None) -> None:
+    def _note_why_missing(self, entries: Sequence[bytes], cause: Cause | None) -> None:
         """Keep the reason why some crossings have no voucher, and log it if it is new."""
         for entry in entries:
             self.upper.core.carried.lacks(entry, cause)

@@ -290,7 +290,7 @@ def build_core(
     earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
     identity = Identity(config.member, config.node, author, config.automation, earlier)
     own = OwnLog(identity, store, clock)
-    has_stopped = _has_stopped(house, own, signer.key_id)
+    has_stopped = _has_stopped_signing(house, own, signer.key_id)
     _begin_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
     store.put((*file.of_kind("commit"), *epochs), durable=True)
     try:
@@ -326,7 +326,7 @@ def _connect_clearance(core: CoalitionCore, home: Home) -> None:
     core.may_roll_back_to = partial(may_roll_back_to, core)
 
 
-def _has_stopped(house: HomeContents, own: OwnLog, key: bytes) -> bool:
+def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:
     """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
     # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
     note_set_back(house.home, house.config, key)

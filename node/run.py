@@ -286,7 +286,7 @@ class _Node:
         cores, out = await self.worker.run(partial(open_cores, self.open, self.house, self.failed))
         services = {await self.worker.run(partial(self._add, house, core)): house for house, core in cores}
         for home, problem in out.items():
-            await self.worker.run(partial(self._put_out, home, problem))
+            await self.worker.run(partial(self._mark_unavailable, home, problem))
         await self.worker.run(partial(repair_twins, self.first.core))
         self.first.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
@@ -319,7 +319,7 @@ class _Node:
         core.coalitions.out = [reach for reach, _ in self._out.values()]
         return service
 
-    def _put_out(self, home: Home, problem: str) -> None:
+    def _mark_unavailable(self, home: Home, problem: str) -> None:
         """Hold back all steps that a coalition has a say on, and say why. Runs in the worker's thread."""
         reach = msgspec.structs.replace(reach_of(home), problem=problem)
         self._out[home] = reach, _written_at(home)
@@ -329,7 +329,7 @@ class _Node:
         with suppress(ConfigError):
             write_note(home, reach)
 
-    def _give_up(self, home: Home, error: Exception) -> None:
+    def _restart_without(self, home: Home, error: Exception) -> None:
         """Have the node restart without the failed coalition, if it is a member of another that has not failed.
 
         A call of one coalition may use the store of another. So the file in a `StoreError` decides which failed.
@@ -384,7 +384,7 @@ class _Node:
                 task_status.started()
         except Exception as exc:
             if not self._has_no_port:
-                self._give_up(house.home, exc)
+                self._restart_without(house.home, exc)
             raise
 
     async def _start_tasks(self, nursery: trio.Nursery, house: HomeContents, service: Service) -> None:
@@ -455,7 +455,7 @@ class _Node:
             return house, self._add(house, self.open(house))
         except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
             log.error("coalition_not_opened", detail=problem_in(exc))  # noqa: TRY400  it says why
-            self._put_out(home, problem_in(exc))
+            self._mark_unavailable(home, problem_in(exc))
             return None
 
     async def _follow_joins(self) -> None:

@@ -96,9 +96,9 @@ class Upkeep:
         await self.service.call(note_reach, self.core)
         await self.service.call(lambda: follow_audit_mode(self.core, governed(self.core)))
         await self.service.call(note_alive, self.core)
-        await self._keep_coalition()
+        await self._write_coalition_files()
 
-    async def _keep_coalition(self) -> None:
+    async def _write_coalition_files(self) -> None:
         """Write epochs learned from other members into the home, so that its files match what the node decides by."""
         learned = await self.service.call(GovernanceRecords.by, self.core)
         if learned is None:

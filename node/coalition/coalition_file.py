@@ -84,7 +84,7 @@ _HEADING: Final = """\
 T = TypeVar("T")
 
 
-def _listed(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
+def _list_reader(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
     return lambda value: tuple(map(read, msgspec.convert(value, list[Any])))
 
 
@@ -113,7 +113,7 @@ class MemberEntry:
     """An organization: what an epoch says of it, and its nodes."""
 
     id: Annotated[MemberId, TomlFormat("a domain in lower case")]
-    keys: Annotated[tuple[PublicKey, ...], TomlFormat(f"a list of keys, each {KEY}", _listed(key_of))]
+    keys: Annotated[tuple[PublicKey, ...], TomlFormat(f"a list of keys, each {KEY}", _list_reader(key_of))]
     namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of domains in lower case")]
     nodes: tuple[NodeEntry, ...] = ()
 
@@ -202,7 +202,7 @@ class CoalitionFile:
 _DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, digest_of)])
 _RECORD: Final = "a signed record in base64"
 _RECORDS: Final = Field(
-    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _listed(_read_record))]
+    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _list_reader(_read_record))]
 )
 _FORM: Final = {
     "name": Field(Annotated[str, TomlFormat("text")], required=True),

@@ -55,7 +55,7 @@ def standing_of(file: CoalitionFile) -> Plain:
         "unsigned": list(standing.unsigned),
         "ballot": file.draft is not None and is_by_ballot(file.draft),
         "needed": _signatures_needed(file),
-        "own_missing": _own_missing(file),
+        "own_missing": _required_signers_missing(file),
         "uncertified": list(standing.uncertified),
         "missing": list(standing.missing),
         "quorum": max(body.quorum, quorum_of(count)) if body is not None else 0,
@@ -76,7 +76,7 @@ def _signatures_needed(file: CoalitionFile) -> int:
     return max(before.quorum, quorum_of(len(before.members))) if before.ballot_keys else len(before.members)
 
 
-def _own_missing(file: CoalitionFile) -> list[str]:
+def _required_signers_missing(file: CoalitionFile) -> list[str]:
     """The members of the draft that have to sign it themselves, whoever else has signed."""
     if file.draft is None or not file.epochs:
         return []
@@ -232,13 +232,13 @@ def _rule(written: ParsedRule, sentences: Mapping[str, str]) -> Plain:
         "sentence": sentences.get(rule.id, ""),
         "actions": list(rule.actions),
         "always": rule.unconditional,
-        "needs": [_term(need) for need in effects.needs],
-        "obliges": [_term(term) for term in effects.obliges],
+        "needs": [_term_in_words(need) for need in effects.needs],
+        "obliges": [_term_in_words(term) for term in effects.obliges],
         "text": written.statement.text.strip(),
     }
 
 
-def _term(term: Need | Obligation) -> str:
+def _term_in_words(term: Need | Obligation) -> str:
     """Say in words what a rule asks for. If there is no sentence for it, give its code and parameters."""
     parameters = term.parameters
     sentence = (need_sentence if isinstance(term, Need) else obligation_sentence)(term.code, parameters)
@@ -272,11 +272,11 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
 
     Rules are compared by their ids. Bodies have a fresh salt each time, so their digests say nothing here.
     """
-    rows = _compared("member", "member", before["members"], after["members"])
+    rows = _list_changes("member", "member", before["members"], after["members"])
     for what in ("ballots", "quorum", "publishers", "engines"):
         if before[what] != after[what]:
             rows.append(_change(what, "", "changed", before[what], after[what]))
-    rows += _compared("class", "name", before["classes"], after["classes"])
+    rows += _list_changes("class", "name", before["classes"], after["classes"])
     old = {policy["name"]: policy for policy in before["policies"]}
     new = {policy["name"]: policy for policy in after["policies"]}
     for name in old:
@@ -289,35 +289,35 @@ def changes(before: Plain, after: Plain) -> list[Plain]:
             rows.append(_change("policy", name, "added", "", policy["text"]))
     # They hold for all policies, so a new or a removed policy must not hide them.
     recognised = ([row for policy in side.values() for row in policy["recognises"]] for side in (old, new))
-    rows += _compared("recognition", "coalition", *(reversed(entries) for entries in recognised))
+    rows += _list_changes("recognition", "coalition", *(reversed(entries) for entries in recognised))
     tables = ([table for policy in side.values() for table in policy["tables"]] for side in (old, new))
-    rows += _compared("table", "name", *map(reversed, tables))
+    rows += _list_changes("table", "name", *map(reversed, tables))
     return rows
 
 
 def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
     name = new["name"]
-    rows = _compared("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
+    rows = _list_changes("rule", "id", old["rules"], new["rules"], prefix=f"{name}/", text="text")
     if not rows and old["text"] != new["text"]:
         rows.append(
             _change("rules", name, "changed", old["text"], new["text"])
             | {"note": "other comments, spaces or order; each rule stays as it was"}
         )
     with_sentence = [[rule for rule in policy["rules"] if rule["sentence"]] for policy in (old, new)]
-    rows += _compared("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")
-    rows += _compared("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
+    rows += _list_changes("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")
+    rows += _list_changes("asset", "pattern", old["assets"], new["assets"], prefix=f"{name}/")
     order = [[rule["pattern"] for rule in policy["assets"]] for policy in (old, new)]
     if sorted(order[0]) == sorted(order[1]) and order[0] != order[1]:
         # The first rule whose pattern matches an asset holds for it.
         rows.append(_change("order of assets", name, "changed", order[0], order[1]))
-    rows += _compared("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
+    rows += _list_changes("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
     for what in ("weight_min", "observation_weight", "observers", "releases", "sealed"):
         if old[what] != new[what]:
             rows.append(_change(what, name, "changed", old[what], new[what]))
     return rows
 
 
-def _compared(
+def _list_changes(
     what: str, by: str, old: Iterable[Plain], new: Iterable[Plain], *, prefix: str = "", text: str = ""
 ) -> list[Plain]:
     """Entries that one of two lists lacks, or that are not equal. `text` names the part that is compared, if one is."""

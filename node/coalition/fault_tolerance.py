@@ -29,10 +29,10 @@ def tolerance(members: int, quorum: int = 0) -> str:
         down = members - quorum
         return (
             f"a coalition of {members} asks for {quorum} votes, more than the {quorum_of(members)} that its size"
-            f" asks for: it tolerates {_members(faults, 'that lies', 'that lie')}, and decides with at most"
-            f" {_members(down, 'down', 'down')}"
+            f" asks for: it tolerates {_members_phrase(faults, 'that lies', 'that lie')}, and decides with at most"
+            f" {_members_phrase(down, 'down', 'down')}"
         )
-    what = _members(faults, "that lies or is down", "that lie or are down")
+    what = _members_phrase(faults, "that lies or is down", "that lie or are down")
     return f"a coalition of {members} decides with {quorum_of(members)} votes and tolerates {what}"
 
 
@@ -46,5 +46,5 @@ def absence_tolerated(members: int, quorum: int = 0) -> str:
     return f"A coalition of {members} tolerates no absent member: sites answer questions only while all nodes run."
 
 
-def _members(count: int, one: str, several: str) -> str:
+def _members_phrase(count: int, one: str, several: str) -> str:
     return f"{count} member{'' if count == 1 else 's'} {one if count == 1 else several}"

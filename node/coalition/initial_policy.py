@@ -188,7 +188,7 @@ class Proposal:
 
     def entry(self, listed: frozenset[bytes]) -> str:
         """Its entry in the policy."""
-        comments = "".join(f"# {_plain(line)}\n" for line in self._comments())
+        comments = "".join(f"# {_comment_text(line)}\n" for line in self._comments())
         names = self.named(listed)
         named = f"column_classes = {{ personal = [{', '.join(map(quote, names))}] }}\n"
         data_class = "outgoing" if self.is_outgoing else "internal"
@@ -235,7 +235,7 @@ def _personal_list(proposals: Iterable[Proposal]) -> str:
     return f"{_NAMES}personal = [\n{of_project}{usual},\n]\n"
 
 
-def _followed(proposals: Sequence[Proposal]) -> list[Proposal]:
+def _trace_to_exports(proposals: Sequence[Proposal]) -> list[Proposal]:
     """The proposals, with the personal columns followed to the assets that leave."""
     by_asset = {proposal.table.asset: proposal for proposal in proposals}
     arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
@@ -283,7 +283,7 @@ def proposed_files(
     """
     stores = Counter(table.store[0] for table in tables if table.store)
     usual = {store for store, count in stores.items() if 2 * count > len(tables)}
-    proposals = _followed([Proposal.of(table, usual) for table in tables])
+    proposals = _trace_to_exports([Proposal.of(table, usual) for table in tables])
     notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]
@@ -344,7 +344,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     for table in tables:
         asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
-        if asset.partition("/")[2] in named or (entry is not None and _serves(entry, proposal)):
+        if asset.partition("/")[2] in named or (entry is not None and _wildcard_suffices(entry, proposal)):
             continue
         entries.append(proposal.entry(_WILDCARD_KEYS) if proposal is not None else _entry(table.asset))
         added += [proposal] if proposal is not None else []
@@ -363,7 +363,7 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     return "\n".join(entries), "" if ruled else PERSONAL_RULE
 
 
-def _serves(entry: AssetRule, proposal: Proposal | None) -> bool:
+def _wildcard_suffices(entry: AssetRule, proposal: Proposal | None) -> bool:
     """Whether an entry with a wildcard does for an asset what its own entry would."""
     if proposal is None or entry.columns:
         return True
@@ -392,7 +392,7 @@ def _covering_paths(written: Collection[str], read: Collection[str]) -> Iterator
             yield from (f"{name}/{pattern}" for pattern in _covering_paths(written_there, read_there))
 
 
-def _plain(text: str) -> str:
+def _comment_text(text: str) -> str:
     """A text of a project in one line of a comment."""
     return re.sub(r"[\x00-\x1f\x7f]", " ", text)
 

@@ -172,9 +172,11 @@ class Invitations:
             card = request.newcomer.proven(key + read_card(self.home.card).transport_key)
         except ConfigError:
             return msgspec.msgpack.encode(Answer("unreadable"))
-        return msgspec.msgpack.encode(await self._state(Folder.of(self.home, key), request, card, now()))
+        return msgspec.msgpack.encode(
+            await self._take_request(Folder.of(self.home, key), request, card, now())
+        )
 
-    async def _state(self, folder: Folder, request: Request, card: Card, now: int) -> Answer:
+    async def _take_request(self, folder: Folder, request: Request, card: Card, now: int) -> Answer:
         """Note the news in a request, and say how the invitation stands. The first card uses the code up."""
         # The lock is read first: the command ends only after it has proposed the draft.
         has_command, noted, offer = folder.has_command, folder.read(Invitation), folder.read(Offer)

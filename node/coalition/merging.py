@@ -48,12 +48,12 @@ def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
         except ConfigError as exc:
             raise ConfigError(f"{copy.source}: {exc}") from exc
         _require_same_coalition(copies[0], copy)
-    epochs = _epochs(copies)
+    epochs = _merged_epochs(copies)
     chain = [epochs[number] for number in sorted(epochs)]
     merged = CoalitionFile(
         name=copies[0].file.name,
         made=max(copy.file.made for copy in copies),
-        members=_members(copies),
+        members=_merged_members(copies),
         records=(*chain[:-1], *_governing(copies)),
         # The newest epoch counts as a draft until `completed` finds that no signature is missing.
         draft=chain[-1],
@@ -72,7 +72,7 @@ def _require_same_coalition(first: Copy, other: Copy) -> None:
     )
 
 
-def _epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
+def _merged_epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
     """The epoch records of all copies by their number, drafts among them, each with everybody's signatures."""
     by_number: dict[int, tuple[str, SignedRecord]] = {}
     for copy in copies:
@@ -119,7 +119,7 @@ def _certified_keys(record: SignedRecord) -> tuple[Any, ...]:
     return (body.node, body.key, body.transport_key) if isinstance(body, NodeCertificate) else ()
 
 
-def _members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
+def _merged_members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
     """Every member once, with the nodes that any copy lists."""
     by_id: dict[str, MemberEntry] = {}
     for copy in copies:

@@ -78,11 +78,11 @@ def keep_to_successor(
         return False
     path = home.signed_successors
     wanted = Signed(draft.id.hex(), draft.header.member, here=drafted_now)
-    with _alone(path):
+    with _locked(path):
         signed = _read(path)
         kept = signed.get(before.hex(), wanted)
         if drafted_now and kept is wanted:
-            _require_first(home, member, before)
+            _require_no_rival_proposal(home, member, before)
         if kept.draft == wanted.draft:
             wanted = kept
         elif not (drafted_now and kept.here):
@@ -131,7 +131,7 @@ def note_sent(home: Home, draft: SignedRecord) -> None:
     """
     path = home.signed_successors
     if path.exists():
-        with _alone(path):
+        with _locked(path):
             signed = _read(path)
             sent = {k: replace(note, sent=True) for k, note in signed.items() if note.draft == draft.id.hex()}
             _write(path, signed | sent)
@@ -174,7 +174,7 @@ def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
         ConfigError: the signature has left meanwhile, or the note cannot be kept.
     """
     path = home.signed_successors
-    with _alone(path):
+    with _locked(path):
         signed = _read(path)
         if any(note.sent for note in signed.values() if note.draft == draft):
             raise ConfigError(f"the signature under the draft {draft[:16]} has just been given to the node")
@@ -205,7 +205,7 @@ def _write(path: Path, signed: dict[str, Signed]) -> None:
     write_file(path, msgspec.json.format(msgspec.json.encode(signed), indent=2))
 
 
-def _require_first(home: Home, member: str, before: bytes) -> None:
+def _require_no_rival_proposal(home: Home, member: str, before: bytes) -> None:
     """Refuse a draft if another member has proposed a successor of the same epoch, because it may sign no other."""
     for path in sorted(home.proposals.glob("*.toml")):
         draft = None
@@ -221,7 +221,7 @@ def _require_first(home: Home, member: str, before: bytes) -> None:
 
 
 @contextmanager
-def _alone(path: Path) -> Generator[None]:
+def _locked(path: Path) -> Generator[None]:
     """Let only one command at a time read and write the note.
 
     Two commands at once would each see that nothing was signed yet.

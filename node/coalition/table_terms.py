@@ -63,9 +63,9 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
             if spelled.setdefault(name.casefold(), name) != name:
                 raise ValueError(f"letter case does not tell columns apart: write {spelled[name.casefold()]}")
             if role == "keys":
-                columns[name] = _key(name, entry.keys[name])
+                columns[name] = _key_column(name, entry.keys[name])
             else:
-                columns[name] = _measure(name, entry.measures[name], columns.get(name))
+                columns[name] = _measure_column(name, entry.measures[name], columns.get(name))
         except ValueError as exc:
             raise document.error((*key, role, name), str(exc)) from exc
     if not 0 < len(columns) <= COLUMNS_MAX:
@@ -94,17 +94,17 @@ def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
 
 
-def _key(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
+def _key_column(name: str, written: str | tuple[Any, ...] | KeyEntry) -> Column:
     if isinstance(written, tuple):
         written = KeyEntry(_TYPE_OF.get(written[0].__class__, "text"), values=written)
     entry = KeyEntry(written) if isinstance(written, str) else written
     column = _typed(name, entry)
     return replace(
-        column, key=True, values=tuple(dict.fromkeys(_value(column, value) for value in entry.values))
+        column, key=True, values=tuple(dict.fromkeys(_value_as_text(column, value) for value in entry.values))
     )
 
 
-def _value(column: Column, value: object) -> str:
+def _value_as_text(column: Column, value: object) -> str:
     """A listed value as SQL casts it to text."""
     text = str(value)
     with suppress(ValueError, ArithmeticError):
@@ -128,7 +128,7 @@ def _value(column: Column, value: object) -> str:
     )
 
 
-def _measure(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
+def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) -> Column:
     entry = MeasureEntry(written) if isinstance(written, str) else written
     column = _typed(name, entry)
     if column.sql_type != (key or column).sql_type:
@@ -144,7 +144,7 @@ def _measure(name: str, written: str | MeasureEntry, key: Column | None) -> Colu
     )
 
 
-def _steps(bins: dict[str, int | float]) -> list[int | float]:
+def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
     names = ("from", "to", "step")
     for name in sorted(bins.keys() - names):
         raise ValueError(f"bins have no key {name!r:.40}; {nearest(name, names)}")
@@ -154,7 +154,7 @@ def _steps(bins: dict[str, int | float]) -> list[int | float]:
 
 
 def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, ...]:
-    numbers = _steps(bins) if isinstance(bins, dict) else bins
+    numbers = _bin_range(bins) if isinstance(bins, dict) else bins
     edges = [Decimal(str(number)) for number in numbers]
     if not all(_EDGE.fullmatch(f"{edge:f}") for edge in edges):
         raise ValueError(

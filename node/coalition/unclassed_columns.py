@@ -27,7 +27,7 @@ def _key(name: str) -> bytes:
     return column_key(column_spelled(name))
 
 
-def _has(name: str, keys: set[bytes]) -> bool:
+def _matches_keys(name: str, keys: set[bytes]) -> bool:
     return not keys.isdisjoint(keys_of(column_spelled(name)))
 
 
@@ -111,7 +111,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         keys |= {
             _key(name)
             for name, read in traced.sources.items()
-            if (keys and ALL_COLUMNS in read) or any(_has(column, keys) for column in read)
+            if (keys and ALL_COLUMNS in read) or any(_matches_keys(column, keys) for column in read)
         }
         if listed:
             keys = {column_key(column.name) for column in listed if column.column_class != PLAIN}
@@ -125,5 +125,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
             unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
             yield {"asset": asset, "columns": [], "message": unread}
         decided = keys | {key_in_policy(column.name) for column in named}
-        names = [name for name in table.columns if name not in traced.classes and not _has(name, decided)]
+        names = [
+            name for name in table.columns if name not in traced.classes and not _matches_keys(name, decided)
+        ]
         yield from unclassed_columns(elsewhere, asset, names, {})

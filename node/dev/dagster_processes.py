@@ -170,7 +170,7 @@ def serve(processes: DevProcesses, port: int) -> str:
     # Dagster reads `.env` in its directory. That of the project may name another instance, with real runs.
     child = processes.start("Dagster's webserver", words, log, _environment(folder), cwd=location.parent)
     deadline = time.monotonic() + LOAD_S
-    while not _answers(port):
+    while not _webserver_answers(port):
         if child.process.poll() is not None:
             raise ProcessEndedError(f"{child.name} has ended{child.tail()}")
         if time.monotonic() > deadline:
@@ -184,7 +184,7 @@ def _environment(folder: DevFolder) -> dict[str, str]:
     return environment(COMITY_HOME=home, DAGSTER_HOME=instance, DAGSTER_DISABLE_TELEMETRY="1")
 
 
-def _answers(port: int) -> bool:
+def _webserver_answers(port: int) -> bool:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=ASK_S)
     try:
         connection.request("GET", "/server_info")

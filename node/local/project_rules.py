@@ -120,7 +120,10 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
     return member, NewCoalition(
         name=NAME,
         taxonomy=classes,
-        policies=[NamedPolicy(file.name, _of_one(_without_reviews(file.policy), member)) for file in sources],
+        policies=[
+            NamedPolicy(file.name, _for_single_member(_without_reviews(file.policy), member))
+            for file in sources
+        ],
         classes=(classes.classes[0].name,),
         realms=(REALM,),
         days=DAYS,
@@ -138,7 +141,7 @@ def _without_reviews(policy: Policy) -> Policy:
     return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
 
 
-def _of_one(policy: Policy, member: str) -> Policy:
+def _for_single_member(policy: Policy, member: str) -> Policy:
     """The policy for a coalition of one: `*/` in a pattern becomes the member, so only its own assets are covered.
 
     It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.

@@ -167,7 +167,7 @@ class Page:
             finally:
                 self.address = ""
 
-    def _first(self) -> Operations:
+    def _overview_routes(self) -> Operations:
         """Return the route of the first page, which is the same in all coalitions."""
         router = Operations(prefix="/api")
 
@@ -190,7 +190,7 @@ class Page:
             require_here = partial(_require_here, shown.service)
             groups = (
                 _login_routes(self.sessions, self._logins),
-                self._first(),
+                self._overview_routes(),
                 _shown(shown),
                 _person_routes(shown, self.coalitions, self.sessions),
                 result_routes(shown.service, shown.runners, require_here),

@@ -45,7 +45,7 @@ class DecisionDays:
 
     def read(self, core: CoalitionCore) -> Iterator[None]:
         """Read the permits that were not read yet, a few at each step."""
-        permits = {day: count for (day, kind), count in _counted(core).items() if kind == "permit"}
+        permits = {day: count for (day, kind), count in _decision_counts(core).items() if kind == "permit"}
         left = READ_MAX
         for day in sorted(permits, reverse=True):
             before = self._days.get(day, _Day())
@@ -70,7 +70,7 @@ class DecisionDays:
 
     def shown(self, core: CoalitionCore) -> Json:
         """Return a row for each day, and the first day whose permits were read; 0 if all were."""
-        counted, last = _counted(core), core.clock.now() // DAY_S
+        counted, last = _decision_counts(core), core.clock.now() // DAY_S
         days = range(last - DAYS + 1, last + 1)
         unread = [day for day in days if counted.get((day, "permit"), 0) and day not in self._days]
         rows = [
@@ -85,7 +85,7 @@ class DecisionDays:
         return {"days": rows, "parts_since": (max(unread) + 1) * DAY_S if unread else 0}
 
 
-def _counted(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
+def _decision_counts(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
     today = core.clock.now() // DAY_S
     return core.store.decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
 

@@ -53,7 +53,7 @@ class Logins:
         ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
         state, nonce, verifier = self._state_nonce_verifier(origin, ticket)
         asked = {"redirect_uri": origin + RETURN_PATH, "state": state, "nonce": nonce}
-        asked["code_challenge"] = _text(hashlib.sha256(verifier.encode()).digest())
+        asked["code_challenge"] = _base64url(hashlib.sha256(verifier.encode()).digest())
         asked |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
         return {"ticket": ticket, "url": await self._ask(partial(self._provider.login_url, asked))}
 
@@ -83,7 +83,7 @@ class Logins:
 
     def _state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
         messages = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
-        return [_text(hmac.digest(self._secret, message, "sha256")) for message in messages]
+        return [_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
 
     async def _ask(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
@@ -120,5 +120,5 @@ class Logins:
                     await trio.sleep_until(asked_at + half_s)
 
 
-def _text(digest: bytes) -> str:
+def _base64url(digest: bytes) -> str:
     return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()

@@ -67,7 +67,7 @@ class Overview:
                 self._last = await in_turns(first, self.read(first.core))
                 self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
         states = [
-            await service.call(_state, service.core, service.connected(), seen)
+            await service.call(_coalition_health, service.core, service.connected(), seen)
             for service, seen in coalitions
         ]
         return self._last | {"coalitions": [state for state in states if state]}
@@ -137,7 +137,9 @@ def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
             yield {**row, "causes": causes}
 
 
-def _state(core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]) -> Any:
+def _coalition_health(
+    core: CoalitionCore, connected: frozenset[str], seen: Mapping[str, PeerConnection]
+) -> Any:
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
         return None

@@ -78,7 +78,12 @@ def waiting(core: CoalitionCore, public: str) -> Json:
         ]
     proposed = [proposal for proposal in proposals(core) if proposal["state"] in ("signing", "ballot")]
     answer = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
-    return answer | _wrong_versions(core) | _here(core) | {"has_tables": bool(tables_in_force(core.holdings))}
+    return (
+        answer
+        | _wrong_versions(core)
+        | _member_and_time(core)
+        | {"has_tables": bool(tables_in_force(core.holdings))}
+    )
 
 
 def _work_key(row: Json) -> str:
@@ -147,7 +152,7 @@ def decided(core: CoalitionCore) -> Json:
     """Return the newest decisions, and whether there are older ones."""
     # Each member has a fair share of the rows, so one row more is not simply the oldest.
     older = len(newest_stored(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
-    return {"rows": views.decisions(core, DECIDED_MAX), "older": older} | _here(core)
+    return {"rows": views.decisions(core, DECIDED_MAX), "older": older} | _member_and_time(core)
 
 
 def told(core: CoalitionCore, name: str) -> Json:
@@ -160,7 +165,7 @@ def told(core: CoalitionCore, name: str) -> Json:
     for request in cast("list[Any]", explanation["intents"]):
         asked = core.holdings.get(bytes.fromhex(request["intent"]["intent"]), Intent)
         request["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
-    return explanation | {"codes": codes_in(explanation)} | _here(core)
+    return explanation | {"codes": codes_in(explanation)} | _member_and_time(core)
 
 
 def votes_missing(core: CoalitionCore, name: str) -> tuple[bytes, ...]:
@@ -206,10 +211,10 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
         "signing": signable(core, asked, shown.get("needs", ()), public),
         "codes": codes_in(shown),
     }
-    return shown | _requester_kind(core, asked.body) | details | _here(core)
+    return shown | _requester_kind(core, asked.body) | details | _member_and_time(core)
 
 
-def _here(core: CoalitionCore) -> dict[str, Any]:
+def _member_and_time(core: CoalitionCore) -> dict[str, Any]:
     return {"member": core.identity.member, "now": core.clock.now()}
 
 

@@ -138,8 +138,16 @@ class Owner:
         ]
         assets = [whole_pattern(text, member=member, domains=domains) for text in wish.assets]
         beyond = [
-            *(f"--read {path}" for path in reads if not any(_common([path], row["reads"]) for row in rows)),
-            *(f"--asset {path}" for path in assets if not any(_common([path], row["makes"]) for row in rows)),
+            *(
+                f"--read {path}"
+                for path in reads
+                if not any(_intersect_patterns([path], row["reads"]) for row in rows)
+            ),
+            *(
+                f"--asset {path}"
+                for path in assets
+                if not any(_intersect_patterns([path], row["makes"]) for row in rows)
+            ),
             *(
                 f"--purpose {p}"
                 for p in wish.purposes
@@ -192,7 +200,7 @@ class Owner:
         )
 
 
-def _common(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
+def _intersect_patterns(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
     """The patterns of either list that lie within the other. Without wanted ones, all that there were."""
     # `*/released` meets `clinic.example/**` in `clinic.example/released`.
     wanted = [
@@ -212,8 +220,8 @@ def _narrowed(
     may_know: Callable[[str], bool],
 ) -> Credential | None:
     """The part of a credential that lies within the wish; None if no asset or no wished purpose is left."""
-    makes = [] if wish.read_only else _common(wish.assets, row["makes"])
-    reads = list(filter(may_know, _common(wish.reads, row["reads"])))
+    makes = [] if wish.read_only else _intersect_patterns(wish.assets, row["makes"])
+    reads = list(filter(may_know, _intersect_patterns(wish.reads, row["reads"])))
     narrows_assets = wish.reads or wish.assets or wish.read_only
     assets = patterns_of(row["member"], reads, makes, domains) if narrows_assets else old.assets
     purposes = (

@@ -46,7 +46,7 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
         if other.coalition_id() != record.header.coalition and other.home not in out:
             revoked = revoked_by(other, member)
             same = (held for held in known_records(other, kind, member) if _holder(held) == _holder(record))
-            records += [held for held in same if held.id not in revoked and _is_in_time(held)]
+            records += [held for held in same if held.id not in revoked and _is_unexpired(held)]
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
@@ -55,7 +55,7 @@ def _holder(record: SignedRecord) -> tuple[object, ...]:
     return record.header.name, body.key, getattr(body, "realms", ())[:1]
 
 
-def _is_in_time(record: SignedRecord) -> bool:
+def _is_unexpired(record: SignedRecord) -> bool:
     body: Any = decode_body(record)
     return bool(now() < body.not_after)
 

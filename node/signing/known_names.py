@@ -39,14 +39,16 @@ class KnownNames:
     patterns: tuple[str, ...]
 
     def class_warnings(self, names: Iterable[str]) -> list[str]:
-        return _unknown("class", "the taxonomy in force", names, self.classes)
+        return _unknown_name_warnings("class", "the taxonomy in force", names, self.classes)
 
     def purpose_warnings(self, names: Iterable[str]) -> list[str]:
-        return _unknown("purpose", "any policy in force", (name for name in names if name), self.purposes)
+        return _unknown_name_warnings(
+            "purpose", "any policy in force", (name for name in names if name), self.purposes
+        )
 
     def data_class_warnings(self, names: Iterable[str]) -> list[str]:
         """Warnings about data classes that no policy in force gives to an asset. `*` stands for all others."""
-        return _unknown(
+        return _unknown_name_warnings(
             "data class", "any policy in force", (name for name in names if name != "*"), self.data_classes
         )
 
@@ -62,18 +64,18 @@ class KnownNames:
         for pattern in patterns:
             domain, _, path = pattern.partition("/")
             if domain != "*" and domain not in self.domains:
-                warnings += _unknown("member", "this coalition", (domain,), self.domains)
+                warnings += _unknown_name_warnings("member", "this coalition", (domain,), self.domains)
                 continue
             first, slash, _ = path.partition("/")
             if slash and "." in first and difflib.get_close_matches(first, self.domains, n=1):
                 # An own asset may be named so, but it is more likely a member whose name is misspelt.
-                warnings += _unknown("member", "this coalition", (first,), self.domains)
+                warnings += _unknown_name_warnings("member", "this coalition", (first,), self.domains)
                 continue
             if any(_overlap(pattern, covered) for covered in self.patterns):
                 continue
             paths = [covered.partition("/")[2] for covered in self.patterns]
             if not near_only or difflib.get_close_matches(path, paths, n=1):
-                warnings += _unknown("asset", where, (path,), sorted(set(paths)))
+                warnings += _unknown_name_warnings("asset", where, (path,), sorted(set(paths)))
         return warnings
 
 
@@ -87,7 +89,7 @@ def _overlap(one: str, other: str) -> bool:
     return pattern_matches(left, right) or pattern_matches(right, left)
 
 
-def _unknown(what: str, where: str, names: Iterable[str], known: Iterable[str]) -> list[str]:
+def _unknown_name_warnings(what: str, where: str, names: Iterable[str], known: Iterable[str]) -> list[str]:
     choices = list(known)
     warnings: list[str] = []
     for name in names:
@@ -134,7 +136,7 @@ def unknown_person(hand: Hand, person: str) -> list[str]:
     if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
         return []
     names = sorted({subject.removeprefix("spiffe://").partition("/")[2] for subject in subjects})
-    return _unknown("person or agent", "any credential here", (person,), names)
+    return _unknown_name_warnings("person or agent", "any credential here", (person,), names)
 
 
 def _of_node(coalition: Coalition) -> KnownNames:

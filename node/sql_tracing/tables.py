@@ -113,30 +113,32 @@ class Tables:
             for join in scope.find_all(exp.Join):
                 for name in join.args.get("using") or ():
                     for source in sources.values():
-                        self._give([source], name.name, by_query)
+                        self._assume_column([source], name.name, by_query)
             for qualifier, name in sorted(_columns_taken(scope, sources), reverse=True):
-                self._give([sources[qualifier]] if qualifier else list(sources.values()), name, by_query)
+                self._assume_column(
+                    [sources[qualifier]] if qualifier else list(sources.values()), name, by_query
+                )
         return is_sure
 
-    def _give(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
+    def _assume_column(self, sources: list[Any], name: str, by_query: dict[int, Any]) -> None:
         """Give a column to the first unknown table behind some sources, unless one of these has it."""
-        if any(self._has(source, name, by_query) for source in sources):
+        if any(self._has_column(source, name, by_query) for source in sources):
             return
         for source in sources:
             if isinstance(source, exp.Table) and source.name in self.unknown:
                 self.columns[source.name][name] = frozenset({name})
             elif not isinstance(source, exp.Table):
                 for select in selects_of(source.expression):
-                    self._give(_starred(by_query.get(id(select))), name, by_query)
-            if self._has(source, name, by_query):
+                    self._assume_column(_starred(by_query.get(id(select))), name, by_query)
+            if self._has_column(source, name, by_query):
                 return
 
-    def _has(self, source: Any, name: str, by_query: dict[int, Any]) -> bool:
+    def _has_column(self, source: Any, name: str, by_query: dict[int, Any]) -> bool:
         if isinstance(source, exp.Table):
             return name in self.columns.get(source.name, ()) or name in source.alias_column_names
         return name in source.outer_columns or any(
             name in _names_given(select)
-            or any(self._has(inner, name, by_query) for inner in _starred(by_query.get(id(select))))
+            or any(self._has_column(inner, name, by_query) for inner in _starred(by_query.get(id(select))))
             for select in selects_of(source.expression)
         )
 

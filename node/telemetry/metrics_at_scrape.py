@@ -108,12 +108,12 @@ class Facts:
         async with self._turn:
             if time.monotonic() - self._read_at >= FRESH_S:
                 waiting = self._queue()
-                self._set(await self._service.call(_standings, self._service), waiting)
+                self._set_gauges(await self._service.call(_standings, self._service), waiting)
                 self._text = await trio.to_thread.run_sync(generate_latest, self._metrics.registry)
                 self._read_at = time.monotonic()
             return self._text
 
-    def _set(self, parts: list[_Standing], queue: int) -> None:
+    def _set_gauges(self, parts: list[_Standing], queue: int) -> None:
         """Set the series over all coalitions: the sum of what is counted, and otherwise the worst value."""
         metrics, core = self._metrics, self._service.core
         metrics.queue.set(queue)

@@ -83,15 +83,15 @@ class ColumnTypes:
         names = [field.name for field in table.schema if any(map(_is_wrapped, leaf_types(field.type)))]
         if not names:
             return table
-        plain = functools.partial(_changed, names=names, change=self._plain)
-        return _reader(table, plain) if isinstance(table, ParquetTable) else plain(table)
+        plain = functools.partial(_map_columns, names=names, change=self._unwrap_leaf)
+        return _mapped_reader(table, plain) if isinstance(table, ParquetTable) else plain(table)
 
     def _with_index(self, frame: Any) -> Any:
         """A data frame whose index levels with names are columns. They are served only if the permit lists them."""
         levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
         return (frame.reset_index(levels) if levels and self._is_listed else frame).reset_index(drop=True)
 
-    def _plain(self, name: str, array: Any, number: int) -> Any:
+    def _unwrap_leaf(self, name: str, array: Any, number: int) -> Any:
         kind, leaf = array.type, (name.casefold(), number)
         if pa.types.is_run_end_encoded(kind):
             return pc.run_end_decode(array)
@@ -128,24 +128,24 @@ class ColumnTypes:
                 self._seen[field.name].setdefault(("",), field.type)
         if not names:
             return batches
-        tables = (self._written(table, names) for table in batches.tables)
-        return Batches(self._written(_empty(batches.schema), names).schema, tables)
+        tables = (self._table_for_parquet(table, names) for table in batches.tables)
+        return Batches(self._table_for_parquet(_empty(batches.schema), names).schema, tables)
 
     @shows_no_value
-    def _written(self, table: Table, names: Sequence[str]) -> Table:
+    def _table_for_parquet(self, table: Table, names: Sequence[str]) -> Table:
         for name in names:
             column = table.column(name)
             casts = [""] * len(leaf_types(column.type))
             if name in self._refused:
                 values = pa.nulls(len(column))
             else:
-                values = _column(name, column, functools.partial(self._carried, name, casts))
+                values = _map_leaves(name, column, functools.partial(self._leaf_for_parquet, name, casts))
                 if column.null_count < len(column):
                     self._seen[name].setdefault(tuple(casts), column.type)
             table = table.set_column(table.column_names.index(name), name, values)
         return table
 
-    def _carried(self, name: str, casts: list[str], array: Any, number: int) -> Any:
+    def _leaf_for_parquet(self, name: str, casts: list[str], array: Any, number: int) -> Any:
         """A leaf as Parquet keeps it. `casts` gets the type that the view has to cast it to."""
         kind, leaf = array.type, (name.casefold(), number)
         mark = self._marks.get(leaf, "")
@@ -262,13 +262,13 @@ def result_in(result: ParquetTable) -> Any:
 
     names = list(marks)
     for table in result.rows_of(names) if names else ():
-        _changed(table, names, look)
-    return _reader(
-        result, lambda table: with_marks(_changed(table, names, typed).replace_schema_metadata(), marks)
+        _map_columns(table, names, look)
+    return _mapped_reader(
+        result, lambda table: with_marks(_map_columns(table, names, typed).replace_schema_metadata(), marks)
     )
 
 
-def _reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
+def _mapped_reader(table: ParquetTable, change: Callable[[Table], Table]) -> Any:
     """The rows of a file as a reader, changed batch by batch."""
     batches = (part for batch in reader_of(table) for part in change(pa.table(batch)).to_batches())
     return pa.RecordBatchReader.from_batches(change(_empty(table.schema)).schema, batches)
@@ -278,14 +278,14 @@ def _empty(schema: Any) -> Table:
     return pa.Table.from_batches([], schema)
 
 
-def _changed(table: Table, names: Iterable[str], change: Callable[[str, Any, int], Any]) -> Table:
+def _map_columns(table: Table, names: Iterable[str], change: Callable[[str, Any, int], Any]) -> Table:
     for name in names:
-        column = _column(name, table.column(name), functools.partial(change, name))
+        column = _map_leaves(name, table.column(name), functools.partial(change, name))
         table = table.set_column(table.column_names.index(name), name, column)
     return table
 
 
-def _column(name: str, column: Any, change: Callable[[Any, int], Any]) -> Any:
+def _map_leaves(name: str, column: Any, change: Callable[[Any, int], Any]) -> Any:
     try:
         return mapped(column, change)
     except (*ARROW_ERRORS, importlib.import_module("duckdb").Error):

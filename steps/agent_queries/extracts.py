@@ -175,18 +175,22 @@ def permitted_part(value: Any, permitted: PermittedOutput, met: Sequence[TermFor
     left = [
         part
         for term in still_to_meet(permitted)
-        for part in (_within(term, value.schema.names) if (term.code, term.parameters) in counted else [term])
+        for part in (
+            _for_present_columns(term, value.schema.names)
+            if (term.code, term.parameters) in counted
+            else [term]
+        )
     ]
     same = [(term.code, term.parameters) for term in met if term.code not in LISTS]
     for term in met:
         if term.code not in VALUE_OBLIGATIONS:
-            same += [(part.code, part.parameters) for part in _within(term, value.schema.names)]
+            same += [(part.code, part.parameters) for part in _for_present_columns(term, value.schema.names)]
     if all(term.code in REPLACEMENTS or (term.code, term.parameters) in same for term in left):
         left = [term for term in left if "distinct" not in term.parameters]
     return restricted(value, replace(permitted, obligations=left)).table
 
 
-def _within(term: TermForm, names: Sequence[str]) -> list[TermForm]:
+def _for_present_columns(term: TermForm, names: Sequence[str]) -> list[TermForm]:
     """An obligation about groups or counts for those of its columns that a table has; none if it has none."""
     columns = columns_of(term.parameters)
     shown = [column for column in columns if named(names, column)]

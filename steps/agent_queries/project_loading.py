@@ -51,7 +51,7 @@ class Project:
             try:
                 self._loaded = cast("ProjectSource", source(self._file, self._root))
             finally:
-                self._files |= _states(self._made_from(sys.modules.keys() - before))
+                self._files |= _states(self._source_files(sys.modules.keys() - before))
         return self._loaded.read(wanted)
 
     def release(self) -> None:
@@ -59,7 +59,7 @@ class Project:
         if self._loaded is not None:
             self._loaded.release()
 
-    def _made_from(self, modules: Iterable[str]) -> Iterator[Path]:
+    def _source_files(self, modules: Iterable[str]) -> Iterator[Path]:
         """The files of the modules that are not installed packages, and the settings beside them."""
         installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
         # Lazy modules load something when they are asked for an attribute.

@@ -175,13 +175,13 @@ class Runner:
             case Parse():
                 return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
             case Describe():
-                return self._described(job)
+                return self._describe_tables(job)
             case Run():
                 return self._run(job)
             case _:
                 raise LocalProtocolError(f"this runner does no {type(job).__name__}")
 
-    def _described(self, job: Describe) -> Done:
+    def _describe_tables(self, job: Describe) -> Done:
         ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
         with self._sources() as sources:
             for description in job.tables:
@@ -256,16 +256,16 @@ class Runner:
         intent = job.extract.answer.intent
         for old_intent in job.outdated:
             self._forget(old_intent)
-        made_from, extract = self._made_from(job), None
+        made_from, extract = self._extract_cache_key(job), None
         if intent in self._extracts and self._extracts[intent][0] == made_from:
             extract = self._extracts.pop(intent)[1]
         self._forget(intent)
-        self._extracts[intent] = made_from, (extract := extract or self._filled(job))
+        self._extracts[intent] = made_from, (extract := extract or self._make_extract(job))
         for old in list(self._extracts)[:-EXTRACTS_MAX]:
             self._forget(old)
         return extract
 
-    def _made_from(self, job: Run) -> bytes:
+    def _extract_cache_key(self, job: Run) -> bytes:
         """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
         answer = job.extract.answer
         values = permit_values(self._client, answer.intent) if answer.intent else None
@@ -276,7 +276,7 @@ class Runner:
         if intent in self._extracts:
             shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
 
-    def _filled(self, job: Run) -> Extract:
+    def _make_extract(self, job: Run) -> Extract:
         extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")), self._in_memory)
         try:
             if job.tables:

@@ -158,7 +158,7 @@ class Sandbox:
         while (row := fetched.fetchone()) is not None:
             if len(rows) == most:
                 return {"rows": rows, "cut": f"there are more than {most} rows"}
-            values = [_value(value, kind) for value, kind in zip(row, kinds, strict=True)]
+            values = [_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
             size += len(json.dumps(values))
             if size > bytes_max and rows:
                 return {"rows": rows, "cut": f"the rows have more than {bytes_max} bytes"}
@@ -172,7 +172,7 @@ class Sandbox:
         return {"rows": rows, "cut": cut}
 
 
-def _value(value: Any, kind: str) -> Any:
+def _json_cell(value: Any, kind: str) -> Any:
     if isinstance(value, str):
         return value if kind.startswith(_PLAIN) else {"cell": value[:CELL_CHARS_MAX]}
     is_inexact = (
@@ -181,7 +181,7 @@ def _value(value: Any, kind: str) -> Any:
     return str(value) if is_inexact else value
 
 
-def _answered(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict[str, Any]:
+def _answer_or_error(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict[str, Any]:
     try:
         return sandbox.answer(**job)
     except StatementError as exc:
@@ -210,7 +210,7 @@ def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
     # The error output is the node's log. It is only for the reason why this process does not start.
     os.dup2(nowhere, 2)
     for line in sys.stdin.buffer:
-        answer = _answered(sandbox, json.loads(line), str(folder))
+        answer = _answer_or_error(sandbox, json.loads(line), str(folder))
         is_worn = time.process_time() > 2 * cpu_s or answer.get("code") == "query_memory"
         sys.stdout.write(json.dumps(answer | {"walls": walls, "worn": is_worn}) + "\n")
         sys.stdout.flush()

@@ -75,7 +75,7 @@ def result_copy(query: str, names: Sequence[str], kinds: Sequence[Any], file: Pa
                 f"the column {name!r} is of type {lost[0]}, which a version cannot keep: cast it"
             )
         kept.append(
-            f"#{place}{f'::{_written(kind)}' if name in marks or _ARRAY.search(str(kind)) else ''} AS {quoted(name)}"
+            f"#{place}{f'::{_file_type(kind)}' if name in marks or _ARRAY.search(str(kind)) else ''} AS {quoted(name)}"
         )
         categories[name] = [leaf.children[0][1] if leaf.id == "enum" else [] for leaf in leaves_of(kind)]
     types = literal(json.dumps([marks, categories]).encode().hex())
@@ -83,10 +83,10 @@ def result_copy(query: str, names: Sequence[str], kinds: Sequence[Any], file: Pa
     return f"COPY (SELECT {', '.join(kept)} FROM {query}) TO {literal(file)} ({options})"  # quoted names
 
 
-def _written(kind: Any) -> str:
+def _file_type(kind: Any) -> str:
     """A type in which Parquet keeps all values. It would round whole numbers of 128 bits, and intervals."""
     if kind.id in NESTED:
-        return nested_type(kind.id, [(name, _written(inner)) for name, inner in children_of(kind)])
+        return nested_type(kind.id, [(name, _file_type(inner)) for name, inner in children_of(kind)])
     if mark := mark_of(kind):
         return "DECIMAL(38, 0)" if mark in WHOLE else "VARCHAR"
     return "INTEGER" if kind.id == "null" else str(kind)
