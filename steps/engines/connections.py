@@ -1,4 +1,4 @@
-"""From the connection that a project gives to the adapter of its engine."""
+"""Opens the connection or resource of a `comity.Table`, chooses its adapter, and selects a partition's rows in SQL."""
 
 from __future__ import annotations
 

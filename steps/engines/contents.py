@@ -1,4 +1,4 @@
-"""The content of a table in its engine: its digest, its subjects, and its check against a permit.
+"""Hashes a table in its engine, with dlt's child tables; checks it against a permit, and lists its subjects.
 
 Spec: docs/spec/table.md section 6.
 """

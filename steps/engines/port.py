@@ -1,4 +1,4 @@
-"""The port for engines: the statements in which they differ.
+"""The base class of engine adapters: their standard SQL, the wording of drivers' errors, and which are retryable.
 
 `rows` is always the quoted name of a table, or a query in parentheses. Statements call these rows `comity_rows`.
 """

@@ -1,4 +1,7 @@
-"""PostgreSQL's statistics keep samples of old rows, and show them to everybody who may read the table."""
+"""Removes withheld values from PostgreSQL's statistics (`pg_stats`) after a write, or warns that some may stay.
+
+PostgreSQL's statistics keep samples of old rows, and show them to everybody who may read the table.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads the SQL of a step before its engine gets it: whether it is one query that only reads, and which tables."""
+"""Checks that a `comity.Query` is one SELECT that only reads, before its engine gets it, and lists its tables."""
 
 from __future__ import annotations
 

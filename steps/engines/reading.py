@@ -1,4 +1,4 @@
-"""A table in an engine for a reader that wants its rows."""
+"""Loads a table from its engine into memory: all rows with their digest, or a sample to compare with the inputs."""
 
 from __future__ import annotations
 

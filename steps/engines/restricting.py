@@ -1,4 +1,6 @@
-"""The permitted part of a query, in any engine. It has the same rows as `permits/restriction.py` gives in memory.
+"""Applies a permit in SQL, in any engine: drops and masks columns, filters rows, and removes small groups.
+
+The result has the same rows as `permits/restriction.py` gives in memory.
 
 `permits/masking.py` decides about values, and the engine applies these functions in its own way. So no key and no
 entry of a list stands in a statement. Only a permit with such obligations imports pandas and pyarrow.

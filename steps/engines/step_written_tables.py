@@ -1,4 +1,4 @@
-"""A table that a step writes by itself. Comity looks at it before and after the work, and never changes its rows.
+"""Checks a table that a step or dlt writes by itself, before and after the work. It never changes the rows.
 
 Loaders keep nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
 Both count as parts of the table. So do the copies that dlt leaves in its staging schema.

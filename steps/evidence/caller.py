@@ -1,4 +1,4 @@
-"""Measures the code that has called Comity: a file and the files around it, or the cells of a notebook."""
+"""Measures the script or notebook that calls Comity, with the files around it; refuses code edited after loading."""
 
 from __future__ import annotations
 

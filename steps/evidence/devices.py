@@ -1,4 +1,4 @@
-"""The devices that sign evidence of this machine: a TPM, the reports of Linux, or a program of the operator.
+"""Parses `COMITY_ATTESTER`, and gets this machine's evidence from a TPM, Linux (SNP, TDX) or an operator's program.
 
 Every failure is a ConfigError. Nothing here verifies evidence.
 """

@@ -1,4 +1,4 @@
-"""Finds the project's code outside of the code location, and measures all loaded files again after the work."""
+"""Notices loaded files that change during a step (`context_drifted`), and finds code outside of the code location."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures the running process: the code of its code location, and the distributions that it can import.
+"""Hashes a process's code location, installed packages and lock file, and reads its image from `COMITY_IMAGE`.
 
 The measurement is evidence of trust tier 1 (software measured). It finds mix-ups and remote tampering, and does not
 protect against the operator of the machine. docs/spec/evidence.md specifies the hashed lists and their encoding.

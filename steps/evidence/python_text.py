@@ -1,4 +1,4 @@
-"""Reads from the text of a file what it imports, defines and names.
+"""Scans the text of one file of code for its imports, the assets that it defines, and the paths that it names.
 
 Regular expressions do this, not `ast`: they give the same answer under every version of Python, and are faster.
 Spec: docs/spec/evidence.md, "The source of an asset".

@@ -1,4 +1,6 @@
-"""Lists the files that make an asset. A step and a reviewer get the same lists, because no code runs for them.
+"""Lists the files of an asset's source for code reviews, by following imports and the paths that the code names.
+
+A step and a reviewer get the same lists, because no code runs for them.
 
 Spec: docs/spec/evidence.md, "The source of an asset".
 """

@@ -1,4 +1,4 @@
-"""Finds the sources of assets in a checkout, for a reviewer. No code of the checkout runs.
+"""Finds the code that makes an asset in a checkout, for `comity code review`. No code of the checkout runs.
 
 Spec: docs/spec/evidence.md, "The source of an asset".
 """

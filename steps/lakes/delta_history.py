@@ -1,4 +1,4 @@
-"""The past of a Delta table."""
+"""Finds and expires the old versions and log files of a Delta table, for `comity node prune --snapshots`."""
 
 from __future__ import annotations
 

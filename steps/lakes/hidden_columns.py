@@ -1,4 +1,4 @@
-"""The values that the files of a snapshot keep and no reader sees: dropped and renamed columns, and names of folders.
+"""Checks the values that only a lake's files show against a permit: dropped and renamed columns, names of folders.
 
 A record hashes these files, so such a column is held to the permit like any other.
 """

@@ -1,4 +1,4 @@
-"""The past of a lake table: the files that only its old snapshots need, and their removal.
+"""Chooses and deletes the files that only old snapshots of a Delta or Iceberg table need, and abandoned files.
 
 The libraries' own ways do not serve. pyiceberg deletes no file, and a full `VACUUM` also deletes tables in subfolders
 and the files of a writer that has not committed yet.

@@ -1,4 +1,4 @@
-"""The past of an Iceberg table."""
+"""Opens an Iceberg catalog, and expires a table's old snapshots and tags, for `comity node prune --snapshots`."""
 
 from __future__ import annotations
 

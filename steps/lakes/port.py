@@ -1,4 +1,4 @@
-"""A snapshot of a lake table, or one partition of it, and the digest of its files."""
+"""The base class of Delta and Iceberg snapshots: hashes a table's or partition's files, and lists their columns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Searches all files in the folder of a lake table for values that permits do not allow."""
+"""Searches all files in a lake table's folder for withheld values, for `comity node prune --snapshots`."""
 
 from __future__ import annotations
 

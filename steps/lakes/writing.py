@@ -1,4 +1,4 @@
-"""A write to a lake table: its old rows are checked before the work, and its new files afterwards.
+"""Checks appends, merges and compactions of Delta and Iceberg tables: old rows before the work, new files after.
 
 An append neither hashes nor reads old files if the previous record covers exactly these files. The media type of that
 record names the restrictions that its rows and its files have met.

@@ -1,4 +1,4 @@
-"""`comity.pool`: ask the sites, and pool their answers in a governed step."""
+"""`comity.pool` and `comity pool`: ask the sites, wait for their answers, and pool them in a governed step."""
 
 from __future__ import annotations
 

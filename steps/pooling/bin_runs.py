@@ -1,4 +1,7 @@
-"""Merge the bins of a measure into runs that each have enough persons, and conflict with no earlier figure."""
+"""Merge a site's bins for medians and quantiles into runs that each have enough persons.
+
+The runs conflict with no earlier figure.
+"""
 
 from __future__ import annotations
 

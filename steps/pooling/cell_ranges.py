@@ -1,4 +1,4 @@
-"""Choose the cells of a draft that cannot be exact, and their ranges."""
+"""Choose the cells of a site's answer that conflicts turn into ranges or withhold, and the bounds of the ranges."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compiles a question into the plan for the sites, and into the expressions that the asker applies afterwards.
+"""Compiles a question into the sites' plan and the asker's expressions, and limits its aggregates and functions.
 
 Each site compiles a partner's text itself. This module imports neither DuckDB nor pandas.
 """

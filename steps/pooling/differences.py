@@ -1,4 +1,4 @@
-"""Find the subtractions between a new layer and an earlier one that would give a figure about too few persons.
+"""Find differences between a site's new and earlier figures (layers) that would reveal too few persons.
 
 A subtraction takes some earlier cells from some new cells. Samples and totals rule out most subtractions. All rows are
 compared for the others. Spec: docs/spec/pooling.md.

@@ -1,4 +1,4 @@
-"""Bring a site's table to the names, types and values of the terms, and tell its operator what does not fit."""
+"""Fit an offered table to the terms (`--column`, `--value`): parse numbers and dates, and word what does not fit."""
 
 from __future__ import annotations
 

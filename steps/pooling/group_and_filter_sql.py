@@ -1,4 +1,4 @@
-"""Writes the SQL of groups and filters, which sites run.
+"""Checks a question's GROUP BY and WHERE (bins, periods, CASE, LIKE, constants), and writes their SQL for sites.
 
 No value may make this SQL fail: the failure would tell the asker that somebody has the value. So constants have the
 type of their key, a bin is never larger than its value, and dates are built only within the years 1 to 9999.

@@ -1,4 +1,4 @@
-"""Sums and centred squares that do not depend on the order of the rows, and the persons who dominate them."""
+"""Computes a site's sums and centred squares in any order of rows, and tests whether two persons dominate them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Proposes the terms of a table from a sample. The sample may be real data, and all members read the terms.
+"""Proposes a table's person, keys, measures and bins from a sample, for `comity coalition invite --table`.
 
+The sample may be real data, and all members read the terms.
 So the terms list only values that `LEAST_GROUP` persons share, and as many persons lie at or beyond each edge of a bin.
 """
 

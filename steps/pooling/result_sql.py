@@ -1,4 +1,4 @@
-"""Writes the SQL by which the asker computes a result from pooled figures.
+"""Writes the SQL for the asker's expressions, HAVING, ORDER BY and LIMIT over pooled figures and their ranges.
 
 It reads the columns `group_N`, and for each statistic `low_N`, `high_N`, `known_N` and `basis_N`. A statistic is known
 if it is one value, which may be null. Its basis names the sites that it rests on.

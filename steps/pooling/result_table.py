@@ -1,4 +1,6 @@
-"""The asker's result: the expressions, HAVING, ORDER BY and LIMIT of a question, applied to the pooled figures.
+"""Computes the asker's result from pooled figures, words its cells and notes, and writes it as CSV or Parquet.
+
+It applies the expressions, HAVING, ORDER BY and LIMIT of the question.
 
 This module does not import pandas. `pa.array` and DuckDB's parameters would, so the figures reach DuckDB as JSON.
 """

@@ -1,4 +1,4 @@
-"""Give each row of a table the number that it had in earlier versions, by keyed hashes of its values.
+"""Recognise the rows of an offered table in its earlier versions, by keyed hashes, so that each keeps its number.
 
 Equal rows match first. The other rows match by the columns that have not changed, and last by their person.
 """

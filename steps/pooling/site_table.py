@@ -1,4 +1,7 @@
-"""A site's table, prepared once for many questions: fitted to the terms, ordered by person, and with numbered rows."""
+"""Prepares a site's table once for many questions, and runs each question's filter and groups on it in DuckDB.
+
+The table is fitted to the terms and ordered by person, and its rows are numbered.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The digest of a value that a store may change in form but not in meaning.
+"""Hashes a table or other value from a project's own store, which may change its form but not its meaning.
 
 A store that is not Comity's returns a table with other types, or with its rows in another order. So this digest covers
 what the cells mean: 3 equals 3.0, and a missing value equals NaN. docs/spec/table.md section 5 defines it for tables.

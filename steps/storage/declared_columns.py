@@ -1,4 +1,4 @@
-"""Column types and partition columns that the definitions declare for an output, beyond the column names.
+"""Checks a staged table against the column types, partition columns and subject column that its asset declares.
 
 A staged version is checked against this declaration, as it is against the permit. A table that breaks its declaration
 is not the table that was asked for.

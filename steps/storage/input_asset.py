@@ -1,4 +1,4 @@
-"""An input asset in any store: the version that is in place, and versions that writers have left unfinished."""
+"""Finds the stored version of an input that the node admits; applies rollbacks, and finishes interrupted writes."""
 
 from __future__ import annotations
 

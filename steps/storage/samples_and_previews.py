@@ -1,4 +1,4 @@
-"""Work whose results replace no version: previews, and work in a way that is less harmful than production's.
+"""Chooses the folder for previews and less harmful ways, whose results replace no version, and samples rows.
 
 The node's answer to the step says in which way to work (docs/spec/governance.md section 4). This module applies the
 answer.

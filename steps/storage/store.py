@@ -1,4 +1,7 @@
-"""A store of tables as a step sees it: where an asset is written, how it is found, and how it is parsed."""
+"""The base class of `comity.Files` and `comity.DuckDB`: the limits of `versions`, and ungoverned writes.
+
+A store of tables as a step sees it: where an asset is written, how it is found, and how it is parsed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Convert tables to and from bytes. Everything that a permit withholds is removed before the first byte is written.
+"""Converts values to Arrow, writes and parses Parquet and CSV, and checks column names and `partner_bytes_max`.
+
+Everything that a permit withholds is removed before the first byte is written.
 
 Everything happens in Arrow. Equal tables give equal bytes. No byte carries withheld data: schema metadata does not, and
 neither do the unused values of a dictionary. Importing this module imports pandas and pyarrow.

@@ -1,4 +1,4 @@
-"""Check the columns of a table: their types, and whether their values belong to one partition.
+"""Compare column types with declared ones, count rows outside of a partition, and split a table into partitions.
 
 Importing this module imports pandas and pyarrow.
 """

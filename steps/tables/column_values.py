@@ -1,4 +1,4 @@
-"""The values of columns in one spelling, whatever their type and their kind of table, and hashes of these spellings.
+"""Spells and hashes the values of columns alike in any type and kind of table, so that copied columns can be found.
 
 Importing this module imports pandas and pyarrow.
 """

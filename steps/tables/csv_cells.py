@@ -1,4 +1,6 @@
-"""Read and write CSV without guesses: each cell is its text, and each row has as many cells as the header.
+"""Read and write the cells of CSV, and decide their types: quoted text, codes, numbers, times and missing values.
+
+Checks read CSV without guesses: each cell is its text, and each row has as many cells as the header.
 
 Table libraries guess when they read a CSV file. pandas takes cells beyond the header for an index, `007` for 7, and the
 text `NA` for a missing value. No such guess may decide whether a table is within its permit.

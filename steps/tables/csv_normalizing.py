@@ -1,4 +1,6 @@
-"""Bring a CSV file that the work has written itself into one form: UTF-8, commas, and the names in the first row.
+"""Recognise the encoding, separator, header and decimal sign of a CSV file that a step wrote or a site offers.
+
+The file is brought into one form: UTF-8, commas, and the names in the first row.
 
 Spreadsheets, Windows and people save CSV in many ways, and readers guess differently. Here a file has one safe reading,
 or it is refused:

@@ -1,4 +1,4 @@
-"""The kinds of tables that steps return and ask for: of pandas, of Arrow, of polars, and DuckDB's relations.
+"""Gives a step its input as pandas, Arrow, polars or a DuckDB relation; selects columns, and joins partitions.
 
 The kind of a returned table is kept in the metadata of its schema, so a next step without annotations gets the same
 kind. polars and DuckDB are imported here only for a step that asks for their tables. Importing this module imports

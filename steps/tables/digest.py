@@ -1,4 +1,4 @@
-"""The digest of a table that has no file of its own: SHA-256 of its columns in a fixed form.
+"""Hashes a table without a file, as in the DuckDB store: SHA-256 of a fixed form, which limits the column types.
 
 The rows of a large table come in batches. Its digest is that of the digests of its groups of rows, which other threads
 hash while the rows are written or read.

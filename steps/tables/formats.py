@@ -1,4 +1,4 @@
-"""The formats of tables, and the error for values that cannot be written or read.
+"""File formats, `CsvSettings`, the error `UnwritableError`, and tests of whether a value is a table or Spark's.
 
 This module imports no table library, so importing it is cheap.
 """

@@ -1,4 +1,4 @@
-"""The types of a table that a database has no types for: zones of times, categories, pandas' own types.
+"""Keeps and restores the types that the DuckDB store would lose: time zones, categories, pandas' own types.
 
 The database keeps them as text beside the table: an empty table in the form of Arrow's IPC. They are no part of the
 table's digest. So a type counts only if the column keeps its values under it. Importing this module imports pandas and

@@ -1,4 +1,4 @@
-"""Data frames of pandas in Arrow and back, with what Arrow does not know: pandas' types, the index, Python's objects.
+"""Converts pandas data frames to Arrow and back; keeps pandas' types, and refuses indexes with data and mixed types.
 
 Arrow says that a column holds whole numbers. The metadata that pandas and Arrow share (`pandas` in the schema) say
 whether a step returned them as `int64`, `Int64` or `object`. A file gets only the types that would otherwise be lost

@@ -1,4 +1,4 @@
-"""The columns and rows that Comity can see in a value or in files, whichever form they have.
+"""Finds the columns and rows in any value, file or folder, so that a project's own store can be checked.
 
 Importing this module imports pandas and pyarrow.
 """

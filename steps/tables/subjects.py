@@ -1,4 +1,4 @@
-"""The subjects in a table of decisions about single people. No error shows a subject.
+"""Lists the people in the `comity/subject` column of a table of decisions. No error shows a subject.
 
 Importing this module imports pandas and pyarrow.
 """

@@ -1,4 +1,7 @@
-"""DuckDB. It runs in this process, so it calls functions of Python with arrays of Arrow."""
+"""The adapter for a `comity.Table` in DuckDB: finds and hashes tables, and replaces their rows.
+
+DuckDB runs in this process, so it calls functions of Python with arrays of Arrow.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any other connection of the DB-API. Comity publishes a query there only whole, and computes no digest.
+"""The adapter for any other DB-API connection, such as SQLite or MySQL: publishes whole queries, without a digest.
 
 Many databases commit when a table is made. So the transaction begins only when the old rows are replaced.
 """

@@ -1,4 +1,4 @@
-"""PostgreSQL, through psycopg 2 or 3.
+"""The adapter for PostgreSQL (psycopg 2 or 3): checks rights and triggers, locks and hashes tables, replaces rows.
 
 Python computes the results for the distinct values of a column, and the server joins them from a temporary table.
 """

@@ -1,4 +1,6 @@
-"""Snowflake, through `snowflake.connector`. It is tested against fakesnow.
+"""The adapter for Snowflake: maps its types, uploads masked values, and hashes tables.
+
+It uses `snowflake.connector`, and is tested against fakesnow.
 
 The query history shows the text of statements, and bound values too. So Snowflake numbers the distinct values of a
 column, and Python uploads a file with the result for each number.

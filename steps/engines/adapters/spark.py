@@ -1,4 +1,6 @@
-"""Spark, through a session of PySpark. Its executors call functions of Python, so they need Comity too.
+"""The adapter for a session of PySpark: masks and hashes rows, and replaces tables through a staging table.
+
+Spark's executors call functions of Python, so they need Comity too.
 
 Spark has no transactions, and an overwrite that fails leaves no rows. So new rows go into a staging table, and one
 change in the catalogue gives its folder to the table. The staging table is also the lock of the table's writers.

@@ -1,4 +1,4 @@
-"""Files of assets: where they are, how they are replaced in one step, and how they are read.
+"""Stages, replaces and reads an asset's files and sidecars on disk; keeps, prunes and rolls back its versions.
 
     <base>/<asset path>[/partition=<partition>].<ending>                  the organization's own
     <exchange>/<member>/<asset path>[/partition=<partition>].<ending>     the copy for partners

@@ -1,4 +1,4 @@
-"""Operations in which file systems differ, and the rights to files: who can read the tables on their machine.
+"""Sets the modes, groups and access lists of data files, and renames and flushes them on any file system.
 
 Some file systems have no links or modes, or cannot flush a folder.
 """

@@ -1,4 +1,4 @@
-"""Folders and files of this machine that a user has named: their spelling, and whether they can be written.
+"""Parses the local paths of a store's settings (`~`, `file://`), refuses URLs, and checks that a file is writable.
 
 An address such as `s3://lake/orders` is a valid name of a local folder, too. Written there, a table is lost with the
 machine that the step ran on. So such a setting is an error when the definitions are loaded.

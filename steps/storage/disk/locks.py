@@ -1,4 +1,6 @@
-"""Locks between processes. The system releases them when their process ends, however it ends.
+"""Locks folders and staged files between processes, and tells whether a writer has ended.
+
+The system releases a lock when its process ends, however it ends.
 
 `folder_lock` locks a folder: only the process that holds the lock may move versions in the folder.
 

@@ -1,4 +1,4 @@
-"""Sealed files: how they are written, told apart without a key, and opened. Plaintext is only ever in memory."""
+"""Encrypts and decrypts sealed files, and recognises them without a key. Plaintext is only ever in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Short connections to one DuckDB database file. Only this module translates DuckDB's exceptions.
+"""Opens the DuckDB store's file for a short time, waits while it is busy (`busy_max_s`), and sets its rights.
+
+Only this module translates DuckDB's exceptions.
 
 DuckDB lets one process write at a time, and no other process can read meanwhile. So a connection is open only during a
 read or write, never during other work. A process that finds the file in use waits for its turn, for a limited time.

@@ -1,4 +1,7 @@
-"""The store of versions in one DuckDB database file. Each version has its own table; a view shows the current one."""
+"""Stages, verifies, promotes and reads versions in the DuckDB store, and takes in a `WrittenTable`.
+
+Each version has its own table in one database file; a view shows the current one.
+"""
 
 from __future__ import annotations
 

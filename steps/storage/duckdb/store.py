@@ -1,4 +1,4 @@
-"""The store of tables in a DuckDB database file."""
+"""`comity.DuckDB`: the options of the store that keeps tables in a DuckDB database file."""
 
 from __future__ import annotations
 

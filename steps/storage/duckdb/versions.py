@@ -1,4 +1,4 @@
-"""Versions of assets in one DuckDB database: the list of versions, the current one, and the view that shows it.
+"""The DuckDB store's SQL: lists, prunes and rolls back versions, and names and makes each asset's view.
 
     comity.versions                  a row for each version: slot, digest, sidecar, number
     comity_versions.v_<random>       its rows, in a table that is never changed; large_<random> for a large version

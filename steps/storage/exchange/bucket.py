@@ -1,4 +1,4 @@
-"""Copies for partners in an object store, through `fsspec`.
+"""Uploads, reads, lists and deletes copies for partners in an object store, such as S3, through `fsspec`.
 
     <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity             the sidecar, replaced last
     <location>/<member>/<asset path>[/partition=<partition>].<ending>.versions/<digest>  the bytes, by their SHA-256

@@ -1,4 +1,7 @@
-"""Deletes the copies of versions that are out of date. Sidecars say which version a copy is, so no table is opened."""
+"""Deletes partners' copies of out-of-date versions from shared folders and buckets, and tells the node.
+
+Sidecars say which version a copy is, so no table is opened.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locations that are shared with partners: what every kind of location does, and the folder.
+"""Writes, reads and lists copies for partners in a shared folder; the port and the lock for all shared locations.
 
     <location>/<member>/<asset path>[/partition=<partition>].<ending>            the copy, in a folder
     <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity     its sidecar

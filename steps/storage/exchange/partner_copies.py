@@ -1,4 +1,4 @@
-"""Copies of a version for partners: first the node says whether a partner may have one, and then it is made.
+"""Copies the assets in `publish` to partners once the node allows it, retries due copies, and warns of wildcards.
 
 A copy that was refused, or interrupted, is due: the next read of the asset tries it again. A note beside the own file
 says so. For object stores the note also holds the digest of the sidecar that was copied last, so that reading an own

@@ -1,4 +1,4 @@
-"""The settings that name the locations that are shared with partners: folders, and addresses for `fsspec`.
+"""Parses `exchange`, `read_from` and `exchange_options`: the folders and `fsspec` addresses shared with partners.
 
 One location serves all partners, or each partner has its own. A value can be the name of an environment variable, as
 Dagster's `EnvVar` gives it, so no key has to stand in the definitions.

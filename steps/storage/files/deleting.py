@@ -1,4 +1,4 @@
-"""Finds and deletes an organization's own files of versions that are out of date. Only sidecars are opened."""
+"""Finds and deletes own files of old versions, for `comity node prune --out-of-date`. It opens only sidecars."""
 
 from __future__ import annotations
 

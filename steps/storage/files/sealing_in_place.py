@@ -1,4 +1,4 @@
-"""Seals the versions that exist in a store of files or in an exchange, and unseals them again.
+"""Seals and unseals the existing versions in a store of files or an exchange, for `comity key seal` and `unseal`.
 
 Each file is replaced at once, so a kill leaves either form of it. Both forms have the same records. The node's secrets
 are at hand, and no key is asked for.

@@ -1,4 +1,7 @@
-"""The store of versions in files: versions are staged next to their place, and replace the version before at once."""
+"""Stages, verifies and promotes versions as Parquet or CSV files, and checks or restricts a `WrittenFile`.
+
+Versions are staged next to their place, and replace the version before at once.
+"""
 
 from __future__ import annotations
 

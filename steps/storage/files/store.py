@@ -1,4 +1,4 @@
-"""The store of tables in files below a folder, with copies for partners and from them."""
+"""`comity.Files`: the options of the store of files, the reading of partners' copies, and `copy_approved`."""
 
 from __future__ import annotations
 
