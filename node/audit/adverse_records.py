@@ -78,14 +78,15 @@ class Finding:
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
         what = "was withdrawn" if is_withdrawn else _WORDS.get(self.what, f"was {self.what}")
         return (
-            f"Found since: {_named(self.target, past)} {what} at {date_of(header.at)}, by the word of {header.member}"
+            f"Found since: {_record_phrase(self.target, past)} {what} at {date_of(header.at)},"
+            f" by the word of {header.member}"
             + (f", until {date_of(body.until)}" if self.what == "suspended" else "")
             + (f" ({reason.replace('_', ' ')})" if reason not in ("", "withdrawn") else "")
             + (f". Its key counts as stolen since {date_of(since)}." if since else ".")
         )
 
 
-def _named(record: Stored, past: PastGovernance) -> str:
+def _record_phrase(record: Stored, past: PastGovernance) -> str:
     kind, short = record.header.kind, record.id.hex()[:16]
     if kind == "credential":
         return f"the credential of {past.holder(record.id)[0]}"

@@ -137,14 +137,14 @@ def _add_break(
     ids = (record for _, record in (ids_of(folder, stated, log.origin) if later else ()))
     leaves = enumerate(ids_of(earlier.folder, earlier.stated, log.origin))
     same = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
-    what, gone = _gone(earlier.folder, earlier.stated, log.origin, same, folder, stated)
-    why = _cause(verdict, seen, log, later, same, next(iter(gone.values()), None))
+    what, gone = _removed_or_moved(earlier.folder, earlier.stated, log.origin, same, folder, stated)
+    why = _explain_break(verdict, seen, log, later, same, next(iter(gone.values()), None))
     add(f"{text} after {same} records of {log.origin}. {why}")
     for record, header in gone.items():
         add(f"{what}: {header.named(record) if header else f'record {record.hex()}'}.")
 
 
-def _gone(
+def _removed_or_moved(
     earlier: Path, old: Stated, origin: str, same: int, folder: Path, new: Stated
 ) -> tuple[str, dict[bytes, Heading | None]]:
     """The first records of an earlier log that a report lacks, or else the first moved one, with words for which."""
@@ -162,7 +162,7 @@ def _gone(
     return "Removed or changed" if lacking else "Now at another place", gone
 
 
-def _cause(
+def _explain_break(
     verdict: Verdict, seen: Verdict, old: Log, new: Log | None, same: int, first: Heading | None
 ) -> str:
     """Say what the signed records show about a log that differs after its first `same` leaves."""

@@ -74,7 +74,7 @@ def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
     rows = "Each request is listed." if audit.has_all_rows else "The choice of rows is the operator's word."
     log = "The log" if verdict.confirmation.until else "The log, for which only the operator vouches,"
     whole = _answer("whole", against, f"{log} lacks no record of the period. {rows}")
-    witnessed = _witnessed(audit, verdict, against["witnessed"])
+    witnessed = _witnessed_answer(audit, verdict, against["witnessed"])
     answers = enforced, whole, witnessed
     if any(against.values()):
         return Headline(answers, "warning")
@@ -114,7 +114,7 @@ def _members_behind(audit: Audit, verdict: Verdict) -> list[str]:
     return [member for member in verdict.confirmation.members if until.get(member, 0) < last]
 
 
-def _witnessed(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
+def _witnessed_answer(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
     until, last = verdict.confirmation.until, audit.question.before - 1
     latest = max(until.values(), default=0)
     if against:

@@ -110,7 +110,7 @@ class LogWriter:
             # The store may have dropped this checkpoint. It shows which rules came before the period.
             dated = [signed.note.encoded() for signed in earlier if signed.checkpoint.origin == origin]
             fresh = [note for _, note in scan.witnessed[origin]]
-            newest = _freshest(b"".join(scan.kept[origin][-1:]), fresh)
+            newest = _with_last_cosignatures(b"".join(scan.kept[origin][-1:]), fresh)
             (folder / stated.file(origin, "checkpoint")).write_bytes(newest)
             notes = map(line_of, dict.fromkeys((*scan.kept[origin], *fresh, *dated)))
             (folder / stated.file(origin, "notes")).write_bytes(b"".join(notes))
@@ -237,7 +237,7 @@ def _names_nobody(record: Stored, certificates: set[bytes]) -> bool:
     return record.authority is None and certificates.issuperset(record.header.subject)
 
 
-def _freshest(newest: bytes, fresh: list[bytes]) -> bytes:
+def _with_last_cosignatures(newest: bytes, fresh: list[bytes]) -> bytes:
     """The newest checkpoint, with the last cosignature of each witness in the place of its first."""
     with suppress(DecodeError):
         note = parse_note(newest)

@@ -46,23 +46,23 @@ _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 _TONES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
 
 
-def _text(value: object) -> str:
+def _escape(value: object) -> str:
     return html.escape(visible_on_page(str(value)))
 
 
 def _time(at: str) -> str:
-    return f"<time>{_text(at.replace('T', ' ').removesuffix('Z'))}</time>"
+    return f"<time>{_escape(at.replace('T', ' ').removesuffix('Z'))}</time>"
 
 
 def _table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
     """A table whose cells are HTML already."""
-    head = "".join(f"<th>{_text(title)}</th>" for title in heads)
+    head = "".join(f"<th>{_escape(title)}</th>" for title in heads)
     body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
 
 
 def _list(texts: Iterable[str]) -> str:
-    items = "\n".join(f"<li>{_text(text)}</li>" for text in texts)
+    items = "\n".join(f"<li>{_escape(text)}</li>" for text in texts)
     return f"<ul>{items}</ul>" if items else ""
 
 
@@ -73,7 +73,7 @@ def _outcome(outcome: str) -> str:
 def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
     """The page. The verdict knows only the witnesses that are members."""
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
-    title = _text(tally.template.title if tally.template is not None else "Decisions about data")
+    title = _escape(tally.template.title if tally.template is not None else "Decisions about data")
     headline = headline_of(audit, verdict, tally.unproved)
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
@@ -85,7 +85,7 @@ def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
         *_reasons(audit, verdict, headline),
         *_totals(audit, tally),
         *_demands(tally),
-        *_log(audit, verdict),
+        *_log_sections(audit, verdict),
         *_policies(audit, tally),
         *_operators_word(audit, verdict),
         *_decisions(tally),
@@ -97,8 +97,8 @@ def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
 def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
     question = audit.question
     begin = f"from {_time(date_of(question.since))}" if question.since else "from the beginning"
-    yield f'<p class="by">The operator, {_text(audit.member)}, signed this report at {_time(date_of(audit.made))}, in'
-    yield f"the coalition <i>{_text(audit.coalition)}</i>. All times are UTC.</p>"
+    yield f'<p class="by">The operator, {_escape(audit.member)}, signed this report at {_time(date_of(audit.made))}, in'
+    yield f"the coalition <i>{_escape(audit.coalition)}</i>. All times are UTC.</p>"
     yield f"<p>The period: requests to make or copy data {begin} to {_time(date_of(question.before - 1))}.</p>"
     yield _list(
         f"The operator's filter: only with the {name}: {values}" for name, values in question.conditions()
@@ -107,7 +107,7 @@ def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterato
     for answer in headline.answers:
         first, *others = answer.reasons
         more = " More reasons follow below." if others else ""
-        yield f'<span class="answer"><b>{_text(answer.in_words())}</b> {_text(first)}{more}</span>'
+        yield f'<span class="answer"><b>{_escape(answer.in_words())}</b> {_escape(first)}{more}</span>'
     yield "</p><p>Rely on this page only after <code>comity verify FOLDER --fingerprint FINGERPRINT</code> has checked"
     source = "a member other than the operator" if verdict.confirmation.members else "the operator beforehand"
     yield f"its folder, and printed the same answers. Get the coalition's fingerprint from {source}.</p>"
@@ -124,9 +124,9 @@ def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str
         yield f"<p>{unnamed:,} further findings are not named.</p>"
 
 
-def _log(audit: Audit, verdict: Verdict) -> Iterator[str]:
+def _log_sections(audit: Audit, verdict: Verdict) -> Iterator[str]:
     events = [
-        (_time(date_of(event.at)), _text(event.text), f'<span class="word">{event.record[:16]}</span>')
+        (_time(date_of(event.at)), _escape(event.text), f'<span class="word">{event.record[:16]}</span>')
         for event in verdict.timeline
     ]
     yield "<h2>Changes of control</h2><p>These are changes of rules, members, keys, enforcement and the log.</p>"
@@ -157,7 +157,7 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         heads = ("asset", "versions", "who had them", "copies deleted", "own files deleted")
         yield "<h2>Out of date</h2><p>A change of a list has put these versions in the report's rows out of date."
         yield f"A deletion is the word of the version's writer, who alone knows all copies. {NOT_REACHED}</p>"
-        yield _table(heads, ([_text(cell) for cell in line] for line in old))
+        yield _table(heads, ([_escape(cell) for cell in line] for line in old))
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
     yield "<h2>Purposes and requesters</h2>"
@@ -169,7 +169,9 @@ def _counts(tally: Tally, demand: Demand) -> str:
     if not counts:
         return "<p>The report has no such rows.</p>"
     most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
-    lines = [(*(_text(value or "none") for value in values), f"{count:,}") for values, count in sorted(most)]
+    lines = [
+        (*(_escape(value or "none") for value in values), f"{count:,}") for values, count in sorted(most)
+    ]
     left_out = len(counts) - len(most)
     more = f"<small>decisions.csv has {left_out:,} more.</small>" if left_out else ""
     counted = f"rows: {', '.join(demand.outcomes)}" if demand.outcomes else "rows"
@@ -198,24 +200,24 @@ def _chart(tally: Tally) -> Iterator[str]:
             yield (
                 f'<rect class="{_COLOURS.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}" width="{width * 0.85:.1f}"'
                 f' height="{height:.1f}">'
-                f"<title>{_text(name)}: {bar[outcome]:,} {outcome}</title></rect>"
+                f"<title>{_escape(name)}: {bar[outcome]:,} {outcome}</title></rect>"
             )
         if number % int(1 + 80 // width) == 0 and x < 840:  # noqa: PLR2004  the last label needs room
-            yield f'<text x="{x:.1f}" y="185">{_text(name)}</text>'
+            yield f'<text x="{x:.1f}" y="185">{_escape(name)}</text>'
     yield "</svg>"
 
 
 def _demands(tally: Tally) -> Iterator[str]:
     if tally.template is None:
         return
-    yield f"<h2>Demands and answers</h2><p>Source: {_text(tally.template.source)}. The demands are in our own words."
+    yield f"<h2>Demands and answers</h2><p>Source: {_escape(tally.template.source)}. The demands are in our own words."
     yield "This page is no legal advice, and does not show that the law applies or is met.</p>"
-    yield f"<p>{_text(tally.template.applies)} The table leaves out: {_text(tally.template.leaves_out)}</p>"
+    yield f"<p>{_escape(tally.template.applies)} The table leaves out: {_escape(tally.template.leaves_out)}</p>"
     lines = (
         (
-            f"<b>{_text(entry.at)}</b><br>{_text(entry.demand)}",
-            f"<p>{_text(entry.answer or 'No record answers this.')}</p>{_counts(tally, entry) if entry.by else ''}",
-            _text(entry.cannot),
+            f"<b>{_escape(entry.at)}</b><br>{_escape(entry.demand)}",
+            f"<p>{_escape(entry.answer or 'No record answers this.')}</p>{_counts(tally, entry) if entry.by else ''}",
+            _escape(entry.cannot),
         )
         for entry in tally.template.demands
     )
@@ -267,10 +269,10 @@ def _decision(row: Row) -> tuple[str, str, str]:
         "Record": row.record[:16],
     }
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
-    own = f"<small><b>{_text(row.own_word)}</b></small>" if row.own_word else ""
+    own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
     mark = "" if row.bundle else "<b>The operator's word:</b> "
     return (
         _time(row.at),
         _outcome(row.outcome),
-        f"{mark}{_text(row.text)}<small>{_text(details)}</small>{own}",
+        f"{mark}{_escape(row.text)}<small>{_escape(details)}</small>{own}",
     )

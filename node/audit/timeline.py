@@ -96,15 +96,15 @@ def timeline_of(
     for (_, earlier), (record, mode) in zip([(None, AuditMode()), *changes], changes, strict=False):
         what = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
         text = (
-            f"Audit mode ended for {_assets(earlier)}."
+            f"Audit mode ended for {_asset_words(earlier)}."
             if what == "ends"
-            else f"Audit mode {'began for' if what == 'begins' else 'changed to'} {_assets(mode)}."
+            else f"Audit mode {'began for' if what == 'begins' else 'changed to'} {_asset_words(mode)}."
         )
         events.append(_event(record, f"audit_mode_{what}", text))
     places = {record.id.hex(): place for place, record in enumerate(records)}
     observed, lacking = (
         list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
-        for spans in (_observed_spans(controls, changes, before), _lacking_spans(controls))
+        for spans in (_audit_mode_spans(controls, changes, before), _lacking_spans(controls))
     )
     if (more := len(observed) - NAMED_MAX) > 0:
         observed[NAMED_MAX:] = [
@@ -119,11 +119,13 @@ def timeline_of(
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
-            shown.append(msgspec.structs.replace(event, text=f"{event.text} {_arrived(arrival, event.at)}"))
+            shown.append(
+                msgspec.structs.replace(event, text=f"{event.text} {_arrival_sentence(arrival, event.at)}")
+            )
     return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
 
 
-def _arrived(arrival: Arrival, signed: int) -> str:
+def _arrival_sentence(arrival: Arrival, signed: int) -> str:
     """Say when rules reached the node. They were not in force there before."""
     lacked, held = date_of(arrival.lacked), date_of(arrival.held)
     if not arrival.held:
@@ -151,9 +153,9 @@ def _log_events(controls: Sequence[Stored]) -> Iterator[Event]:
         if claim == "log_begins":
             yield _event(control, claim, _BEGINS.get(values.get("cause"), _BEGINS["start"]))
         if number_in(values, "restored"):
-            yield _event(control, "restore", _restored(control))
+            yield _event(control, "restore", _restore_sentence(control))
         if claim == "records_lost":
-            yield _event(control, claim, _lost(control))
+            yield _event(control, claim, _loss_sentence(control))
         if claim == "pruned":
             count, limit = number_in(values, "records"), date_of(number_in(values, "before"))
             yield _event(
@@ -161,12 +163,12 @@ def _log_events(controls: Sequence[Stored]) -> Iterator[Event]:
             )
 
 
-def _restored(record: Stored) -> str:
+def _restore_sentence(record: Stored) -> str:
     backup, at = (date_of(number_in(record.body.parameters, name)) for name in ("backup", "restored"))
     return f"The node was restored at {at} to its state of {backup}. Records in between may be missing."
 
 
-def _lost(record: Stored) -> str:
+def _loss_sentence(record: Stored) -> str:
     signed, held = (number_in(record.body.parameters, name) for name in ("signed", "held"))
     return f"Records were lost: the store holds {held} of an earlier log, and cannot prove its checkpoint of {signed}."
 
@@ -184,13 +186,13 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
             text = f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets."
             yield 0, at, Doubt(text, ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_lost(control))
+            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_loss_sentence(control))
         if claim == "log_begins":
             backup, restored = number_in(values, "backup"), number_in(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = values.get("log"), date_of(at)
             if restored:
-                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restored(control))
+                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restore_sentence(control))
             if values.get("cause") == "lost":
                 yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
             if values.get("cause") == "upgrade":
@@ -208,7 +210,7 @@ def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode
             yield record, (earlier := mode)
 
 
-def _observed_spans(
+def _audit_mode_spans(
     controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int
 ) -> Iterator[tuple[int, int, Doubt]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
@@ -220,11 +222,11 @@ def _observed_spans(
         if mode != AuditMode():
             first = earliest[record.id]
             until = f"to {date_of(latest[end.id])}" if end is not None else "on, and has not ended"
-            text = f"Audit mode was on from {date_of(first)} {until}. Rules were not enforced for {_assets(mode)}."
+            text = f"Audit mode was on from {date_of(first)} {until}. Rules were not enforced for {_asset_words(mode)}."
             yield first, latest[end.id] if end is not None else before, Doubt(text, ("enforced",))
 
 
-def _assets(mode: AuditMode) -> str:
+def _asset_words(mode: AuditMode) -> str:
     more = len(mode.patterns) - NAMED_MAX
     named = Observed(tuple(map(assets_as_written, mode.patterns[:NAMED_MAX]))).words() + (
         f" (and {more} more patterns)" if more > 0 else ""

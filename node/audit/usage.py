@@ -158,13 +158,13 @@ def _objections(
             yield version_id, "this organization holds no such version of its own"
         elif asked is None or not isinstance(asked.body, Intent):
             yield version_id, "this node holds neither the version nor its intent"
-        elif counted[intent] > _slots(asked, key):
+        elif counted[intent] > _count_requested(asked, key):
             yield version_id, "its intent does not ask for it"
         elif any(record.header.kind == "refusal" for record in store.about(asked.id)):
             yield version_id, "its intent was refused"
 
 
-def _slots(intent: Stored, key: tuple[str, str, str]) -> int:
+def _count_requested(intent: Stored, key: tuple[str, str, str]) -> int:
     """The number of versions that an intent asks for in a line."""
     if (intent.header.member, intent.body.credential.hex()) != key[:2]:
         return 0

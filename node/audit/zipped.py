@@ -95,7 +95,7 @@ def _unpack(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
         _require_no_gaps(file, entries, archive.start_dir)
         files = _files(entries)
         root = _report_folder(files.values())
-        targets = {entry: folder / _target(name, root) for entry, name in files.items()}
+        targets = {entry: folder / _checked_target(name, root) for entry, name in files.items()}
         for entry in entries:
             # Opening compares the entry's own header with the list, also for an entry that is left out.
             with archive.open(entry) as source:
@@ -141,7 +141,7 @@ def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
     files: dict[ZipInfo, PurePosixPath] = {}
     taken: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
     for entry in entries:
-        name = _name(entry)
+        name = _checked_name(entry)
         if entry.filename.endswith(("/", "\\")):
             continue
         for owner in ((name, entry), *((parent, None) for parent in name.parents)):
@@ -153,7 +153,7 @@ def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
     return files
 
 
-def _name(entry: ZipInfo) -> PurePosixPath:
+def _checked_name(entry: ZipInfo) -> PurePosixPath:
     name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
     if _ESCAPING.search(name):
         raise _unsafe(name, "leads out of the folder")
@@ -190,7 +190,7 @@ def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
     return folders[0]
 
 
-def _target(name: PurePosixPath, root: PurePosixPath) -> str:
+def _checked_target(name: PurePosixPath, root: PurePosixPath) -> str:
     """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
     target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
     if _DEVICE.search(target):

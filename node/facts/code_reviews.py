@@ -77,7 +77,7 @@ def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
     return chain if isinstance(chain, Chain) else cause_sentence(chain.cause.code, chain.cause.parameters)
 
 
-def _standing(core: CoalitionCore, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
+def _state_and_chain(core: CoalitionCore, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
     if state_of(core, record):
         return "withdrawn", "it was withdrawn"
@@ -93,7 +93,7 @@ def statement_row(
     core: CoalitionCore, record: VerifiedRecord[Observation], problem: str = ""
 ) -> CodeStatement:
     """A statement for people. `problem` is the reason why it does not count for one asset."""
-    state, chain = _standing(core, record)
+    state, chain = _state_and_chain(core, record)
     kinds = {link.body.subject_kind for link in chain_of(record.authority, core.holdings)}
     return {
         "record": record.id.hex(),
@@ -176,7 +176,7 @@ class Code:
     @cached_property
     def signed(self) -> list[SignedStatement]:
         """The statements that are in force, under credentials that cover the asset."""
-        chains = ((record, _standing(self.core, record)[1]) for record in self.held)
+        chains = ((record, _state_and_chain(self.core, record)[1]) for record in self.held)
         return [
             SignedStatement(record, chain)
             for record, chain in chains
@@ -231,7 +231,7 @@ class Code:
             if self.source in sources or not covers(record.body, self.asset):
                 continue
             olds = [Code(core, self.asset, source) for source in sources if source in kept]
-            chain = _standing(core, record)[1]
+            chain = _state_and_chain(core, record)[1]
             old = olds[0] if olds else Code(core, self.asset, sources[0])
             row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
             if row["state"] in ("counts", "ended") and self._fits(row, need):
@@ -243,7 +243,7 @@ class Code:
         """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
         problems: dict[bytes, str] = {}
         for record in self.held:
-            chain = _standing(self.core, record)[1]
+            chain = _state_and_chain(self.core, record)[1]
             problems[record.id] = self.problem(chain, record.body.claim) if isinstance(chain, Chain) else ""
         rows = [statement_row(self.core, record, problems[record.id]) for record in self.held]
         valid = [signed for signed in self.signed if not problems[signed.record.id]]

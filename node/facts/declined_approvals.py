@@ -46,13 +46,13 @@ def declined(
     """
     if not wanted or not is_open(core, intent):
         return []
-    declines = (_standing(core, words, intent) for words in statements_by_person(core, intent))
+    declines = (_declines_since_approval(core, words, intent) for words in statements_by_person(core, intent))
     rows = [_row(core, records) for records in declines if records]
     entitled = [row for row in rows if wanted & classes_held(core, row["classes"])]
     return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
 
 
-def _standing(
+def _declines_since_approval(
     core: CoalitionCore, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
 ) -> list[VerifiedRecord[Observation]]:
     """The records by which a person has declined since their last approval, the newest first.

@@ -151,14 +151,18 @@ def why_outdated(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     records, lists_seen = with_twins(core, version), set[str]()
     of_extract = {name for record in records for name in _lists_of_extract(*record)}
     for holder, twin in records:
-        if reason := _changed(holder, twin) or _list_changed(holder, twin, lists_seen, of_extract):
+        if reason := _why_permit_outdated(holder, twin) or _why_list_outdates(
+            holder, twin, lists_seen, of_extract
+        ):
             return reason
         if any(lacks.withheld for lacks in lacking_for(holder, twin, to).values()):
             return "no release gives it to everybody who would get it"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
-    for name in sorted({name for _, twin in records for name in _lists(twin) | of_extract} - lists_seen):
+    for name in sorted(
+        {name for _, twin in records for name in _lists_applied(twin) | of_extract} - lists_seen
+    ):
         permit = core.holdings.get(version.body.permit, Permit)
-        newest = _newest(core, asset_id(core, name), version.header.realm)
+        newest = _newest_version(core, asset_id(core, name), version.header.realm)
         if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
             return f"the list {name} has changed since it was permitted"
         if any(was_in_audit_mode(*record) for record in newest):
@@ -184,7 +188,7 @@ def merged(lacks: Iterable[ReleaseNeeds]) -> ReleaseNeeds:
     return ReleaseNeeds(*(tuple(dict.fromkeys(name for some in field for name in some)) for field in lists))
 
 
-def _changed(core: CoalitionCore, version: VersionRecord) -> str:
+def _why_permit_outdated(core: CoalitionCore, version: VersionRecord) -> str:
     """A tainted input, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, version.header.governance
     permit = holdings.get(version.body.permit, Permit)
@@ -208,7 +212,7 @@ def _changed(core: CoalitionCore, version: VersionRecord) -> str:
     return ""
 
 
-def _list_changed(
+def _why_list_outdates(
     core: CoalitionCore, version: VersionRecord, input_lists: set[str], of_extract: set[str]
 ) -> str:
     """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
@@ -216,7 +220,7 @@ def _list_changed(
     Args:
         input_lists: gets the lists that the records name as inputs.
     """
-    todo, seen = [(version, _lists(version) | of_extract)], set[bytes]()
+    todo, seen = [(version, _lists_applied(version) | of_extract)], set[bytes]()
     while todo:
         reader, names = todo.pop()
         inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
@@ -225,16 +229,19 @@ def _list_changed(
                 names = names - applied
                 input_lists |= applied
                 name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
-                if any(_differ(read, new) for _, new in _newest(core, read.body.asset, version.header.realm)):
+                if any(
+                    _list_contents_differ(read, new)
+                    for _, new in _newest_version(core, read.body.asset, version.header.realm)
+                ):
                     return f"the list {name} has changed since {table} was permitted"
                 if was_in_audit_mode(core, read):
                     return f"the list {name} may have changed in audit mode since {table} was permitted"
-        todo += [(read, names & _lists(read)) for read in inputs if read.id not in seen]
+        todo += [(read, names & _lists_applied(read)) for read in inputs if read.id not in seen]
         seen.update(read.id for read in inputs)
     return ""
 
 
-def _lists(version: VersionRecord) -> set[str]:
+def _lists_applied(version: VersionRecord) -> set[str]:
     restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
     return {str(term.parameters.get("list")) for term in restrictions if term.code in LISTS}
 
@@ -248,7 +255,7 @@ def _lists_of_extract(core: CoalitionCore, version: VersionRecord) -> set[str]:
     return {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
 
 
-def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, VersionRecord]]:
+def _newest_version(core: CoalitionCore, asset: str, realm: str) -> list[tuple[CoalitionCore, VersionRecord]]:
     versions = [
         (holder, version)
         for holder in core.coalitions.present()
@@ -258,7 +265,7 @@ def _newest(core: CoalitionCore, asset: str, realm: str) -> list[tuple[Coalition
     return sorted(versions, key=lambda pair: pair[1].body.generation)[-1:]
 
 
-def _differ(old: VersionRecord, new: VersionRecord) -> bool:
+def _list_contents_differ(old: VersionRecord, new: VersionRecord) -> bool:
     if new.body.content.salted and new.body.subjects is not None:
         # Salted digests always differ. All versions of a list have their index under one key.
         return old.body.subjects != new.body.subjects

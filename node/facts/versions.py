@@ -152,14 +152,16 @@ def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] |
     Args:
         kept: the columns that the step makes; None if it may make any.
     """
-    dropped, replaced = _withheld(core.holdings, core.holdings.epoch.id, version)
+    dropped, replaced = _newly_dropped_and_replaced(core.holdings, core.holdings.epoch.id, version)
     passed_on = dropped if kept is None else (name for name in dropped if name in kept)
     # No class would follow a replaced column into one of another name.
     return tuple(dict.fromkeys((*passed_on, *replaced)))
 
 
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
-def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _newly_dropped_and_replaced(
+    holdings: Holdings, epoch: bytes, version: bytes
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
     governance, record = holdings.governance(), holdings.get(version, Actuation)
     if governance is None or governance.epoch.id != epoch or record is None:

@@ -125,7 +125,7 @@ def write_backup(
         told("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
         # An index is on disk before a record names it, and never changes.
-        paths |= _present(home, "large")
+        paths |= _files_with_fate(home, "large")
         manifest = Manifest(
             comity_backup=FORMAT,
             made=begun,
@@ -154,14 +154,14 @@ def _require_readable_coalitions(home: Home, target: Path) -> None:
             ) from exc
 
 
-def _present(home: Home, backup: str) -> dict[str, Path]:
+def _files_with_fate(home: Home, backup: str) -> dict[str, Path]:
     """The files of a home that have one fate in a backup, by their names."""
     with _translated(home.path, "read"):
         paths = [path for file in FILES if file.backup == backup for path in file.present(home.path)]
     return {path.relative_to(home.path).as_posix(): path for path in paths}
 
 
-def _backup_of(name: str) -> str:
+def _fate_in_backup(name: str) -> str:
     fate = fate_of(name)
     return fate.backup if fate is not None else "left out"
 
@@ -169,13 +169,17 @@ def _backup_of(name: str) -> str:
 def _databases(home: Home, config: Config) -> list[tuple[str, Path]]:
     """The databases, with their names. The stores come last, so that they hold each intent that a request names."""
     stores = {place.store.name: place.store_at(config.store) for place in home.coalitions()}
-    others = {name: path for name, path in _present(home, "database").items() if not name.startswith("store")}
+    others = {
+        name: path
+        for name, path in _files_with_fate(home, "database").items()
+        if not name.startswith("store")
+    }
     return [(name, path) for name, path in (others | stores).items() if path.exists()]
 
 
 def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
     """The files that a backup copies, by their names in it. The settings say where two secrets are."""
-    yield from _present(home, "copied").items()
+    yield from _files_with_fate(home, "copied").items()
     for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
         if secret:
             yield name, home.path / secret
@@ -244,7 +248,7 @@ def unpack_backup(source: Path, home: Home, told: OnStage = lambda _: None) -> M
     )
     if kept != config:
         write_config(home.config, kept, replace=True)
-    for name in (name for name in manifest.files if _backup_of(name) == "database"):
+    for name in (name for name in manifest.files if _fate_in_backup(name) == "database"):
         told("checking the store")
         require_sound(home.path / name)
     return manifest
@@ -287,7 +291,7 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
     if "node.toml" not in manifest.files:
         raise ConfigError(f"{source}: this is not a backup of a node: it has {len(manifest.files)} files")
     for name, entry in manifest.files.items():
-        backup = _backup_of(name)
+        backup = _fate_in_backup(name)
         if backup == "left out" or (backup == "copied" and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
                 f"{source}: this is not a backup of a node: it has a file {name!r:.80} of {entry.bytes} bytes"

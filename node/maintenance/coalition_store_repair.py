@@ -82,7 +82,7 @@ def repair_twins(core: CoalitionCore) -> None:
     steps: dict[frozenset[bytes], list[_Share]] = {}
     for coalition in cores:
         _try_repair(coalition, "intent", partial(_end_undecided, coalition))
-        _try_repair(coalition, "start", partial(steps.update, _unfinished(coalition)))
+        _try_repair(coalition, "start", partial(steps.update, _unfinished_steps(coalition)))
     for shares in steps.values():
         for source, other in permutations(shares, 2):
             _try_repair(other.core, "actuation", partial(_repair_versions, source, other))
@@ -105,7 +105,7 @@ def _log_twin(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _newest(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
+def _newest_own_records(core: CoalitionCore, form: type[B]) -> list[DecodedRecord[B]]:
     """The newest own records of a kind. They are not verified again."""
     records = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
     return [DecodedRecord(record, decode_body(record, form)) for record in records if record.body_bytes]
@@ -128,10 +128,13 @@ def _end_undecided(core: CoalitionCore) -> None:
             decisions.answer(core, intent)
 
 
-def _unfinished(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
+def _unfinished_steps(core: CoalitionCore) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
-    written = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
-    begun = [(r.body.intent, r.body.asset, r.body.last or r.body.partition) for r in _newest(core, Start)]
+    written = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest_own_records(core, Actuation)]
+    begun = [
+        (r.body.intent, r.body.asset, r.body.last or r.body.partition)
+        for r in _newest_own_records(core, Start)
+    ]
     for newest in (written, begun):
         outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
         for intent, asset, partition in newest:
@@ -245,7 +248,9 @@ def _repair_starts(first: _Share, other: _Share) -> None:
 
 def _repair_checks(core: CoalitionCore) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
-    results = (record.header for record in _newest(core, Observation) if record.body.claim == ASSET_CHECK)
+    results = (
+        record.header for record in _newest_own_records(core, Observation) if record.body.claim == ASSET_CHECK
+    )
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
         record = core.holdings.get(version, Actuation)
         if record is None:
@@ -253,14 +258,14 @@ def _repair_checks(core: CoalitionCore) -> None:
         for other, twin in core.coalitions.twins(core, record):
             there = checks_of(other, twin)
             for check, observations in checks_of(core, record).items():
-                if (last := _last_beyond(observations, there.get(check, []))) is not None:
+                if (last := _newest_unmatched_result(observations, there.get(check, []))) is not None:
                     severity: Any = last.body.parameters.get("severity", "error")
                     place, passed = twin.body.partition, last.header.outcome == "passed"
                     checked(other, CheckForm(twin.body.asset, twin.id.hex(), check, passed, place, severity))
                     _log_twin(other, "observation", twin.body.asset)
 
 
-def _last_beyond(
+def _newest_unmatched_result(
     results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
 ) -> VerifiedRecord[Observation] | None:
     """The newest result of which the twin has fewer, unless the twin has a later result."""

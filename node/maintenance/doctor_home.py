@@ -227,7 +227,7 @@ def membership(examined: Examination) -> list[DoctorFinding]:
     if key not in member.keys:
         text = "the coalition does not list the organization's key that is on the card"
         return [wrong("membership", text, examined.renew)]
-    if _is_mute(examined, file, config):
+    if _lacks_ballot_key(examined, file, config):
         text = (
             f"no node of {config.member} takes part in ballots: the epoch names a key that is gone, and this node's "
             "certificate is older than that epoch. A new certificate helps, after a restart of the node"
@@ -239,7 +239,7 @@ def membership(examined: Examination) -> list[DoctorFinding]:
     return [ok("membership", text)]
 
 
-def _is_mute(examined: Examination, file: CoalitionFile, config: Config) -> bool:
+def _lacks_ballot_key(examined: Examination, file: CoalitionFile, config: Config) -> bool:
     """Whether no node of the organization has a key that speaks for it in ballots."""
     epoch, member = examined.epoch, config.member
     named = ballot_key_of(epoch_of(file.epochs[-1]), member)

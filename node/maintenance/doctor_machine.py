@@ -67,7 +67,7 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
 
     problems: list[DoctorFinding] = []
     mended = "pip install '/path/to/comity[node]'"
-    for name, pinned in _required():
+    for name, pinned in _required_packages():
         installed = _version(name)
         if installed is None and name == "libp2p":
             text = f"the node reaches no other member: {_MISSING}"
@@ -88,7 +88,7 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
         yield ok("packages", f"comity {_version('comity')} with libp2p {_version('libp2p')}, as pinned")
 
 
-def _required() -> Iterator[tuple[str, str]]:
+def _required_packages() -> Iterator[tuple[str, str]]:
     """Yield the packages that a node needs, each with its pinned version, or an empty text if it has none."""
     for line in metadata.requires("comity") or ():
         match = _PINNED.fullmatch(line.strip())

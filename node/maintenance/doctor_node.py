@@ -262,7 +262,7 @@ def _renewal_command(credential: Any) -> str:
     kind = credential["subject_kind"]
     options = "--kind automation --node-key" if kind == "automation" else f"--kind {kind}"
     return (
-        f"comity credential issue {options} --subject {credential['subject']} {_terms(credential)}"
+        f"comity credential issue {options} --subject {credential['subject']} {_same_rights_options(credential)}"
         f" --previous {credential['credential']}"
     )
 
@@ -272,7 +272,7 @@ def _is_for_pull_request(credential: Any) -> bool:
     return _realm(credential) != PRODUCTION and life < PREVIEW_DAYS * DAY_S
 
 
-def _terms(credential: Any) -> str:
+def _same_rights_options(credential: Any) -> str:
     """Return the options by which the next credential allows the same as this one."""
     terms: tuple[tuple[str, str, list[str]], ...] = (
         ("--class", "classes", []),

@@ -129,9 +129,9 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
         if entry is not None and entry.nodes:
             keys = {key_id(key) for key in member.keys}
             signed = [record for record in learned.certificates if record.header.key in keys]
-            certificates = [c for c in _newest_of(member, signed) if _is_renewed(file, entry, c)]
+            certificates = [c for c in _newest_certificates(member, signed) if _is_renewed(file, entry, c)]
         else:
-            certificates = _newest_of(member, learned.certificates)
+            certificates = _newest_certificates(member, learned.certificates)
         nodes = _with_keys(entry.nodes if entry is not None else (), tuple(map(_node, certificates)))
         records |= {record.id: record for record in certificates}
         reached = (
@@ -142,7 +142,7 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
     return CoalitionFile(file.name, file.made, tuple(listed.values()), tuple(records.values()), draft)
 
 
-def _newest_of(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
+def _newest_certificates(member: Member, certificates: Iterable[SignedRecord]) -> list[SignedRecord]:
     """Return the newest certificate of each node of a member, for at most `NODES_MAX` nodes."""
     newest: dict[str, SignedRecord] = {}
     for record in certificates:

@@ -131,15 +131,15 @@ def renew(
     signer = hands[0].organization(organization_key, hands[0].coalition_id())
     card = read_card(hand.home.card)
     authors = {within: _author(signer, within, organization_key) for within in hands}
-    held = {within: _held(within, signer.member) for within in hands}
+    held = {within: _counting_and_void(within, signer.member) for within in hands}
     void = [record for records in held.values() for record in records.void]
-    wanted = _named(void, again)
+    wanted = _chosen_by_id(void, again)
     running = _is_running(hands[0], needed=taken is not None)
     connected = taken is None and hand.home.key(TRANSPORT_KEY).exists()
     valid = {h: _valid_certificate(h, h.coalition(), card) for h in hands if again and connected}
     keeps = bool(valid) and all(valid.values())
     names = () if keeps else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY)
-    seeds = {name: _seed(_next(hand.home, name, taken)) for name in names}
+    seeds = {name: _seed(_staged_key_path(hand.home, name, taken)) for name in names}
     staged = {name: SigningKey.from_seed(seed) for name, seed in seeds.items()}
     newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
     signed: list[_RenewalRecords] = []
@@ -199,11 +199,11 @@ def _sign(
     certificates = [record for record in _certificates(hand, card) if _key_of(record) != fresh]
     had = {key for key in (card.node_key, *map(_key_of, certificates)) if key != fresh}
     rooted = [record for record in held.counting if record.header.authority is None]
-    old = [*(r for r in rooted if _holder(r) == card.node_key != fresh), *held.void]
+    old = [*(r for r in rooted if _credential_key(r) == card.node_key != fresh), *held.void]
     anew = {record.id: signed_again(author, record, had, fresh) for record in old}
     back: tuple[SignedRecord, ...] = ()
     if taken is not None:
-        under_old_keys = [r for r in held.counting if _holder(r) in had]
+        under_old_keys = [r for r in held.counting if _credential_key(r) in had]
         back = tuple(
             revocation_of(author, r, "key_stolen", taken.since) for r in (*certificates, *under_old_keys)
         )
@@ -261,14 +261,14 @@ def _seed(path: Path) -> bytes:
 def _stage(home: Home, seeds: Mapping[str, bytes], taken: KeyTheft | None) -> None:
     """Write new keys beside the old ones."""
     for name, seed in seeds.items():
-        path = _next(home, name, taken)
+        path = _staged_key_path(home, name, taken)
         if path.exists() and load_seed(path) == seed:
             write_companion(path, SigningKey.from_seed(seed).public)
         else:
             create_key(path, seed=seed)
 
 
-def _next(home: Home, name: str, taken: KeyTheft | None) -> Path:
+def _staged_key_path(home: Home, name: str, taken: KeyTheft | None) -> Path:
     """Return the file of a new key before it replaces the old one.
 
     After a theft it is another file: the thief may also have a key that an earlier renewal had left beside the old one.
@@ -299,17 +299,17 @@ def _put_in_place(home: Home, names: Sequence[str], taken: KeyTheft | None) -> N
     if names:
         _keep_for_ballots(home, taken)
     for name in names:
-        new, old = _next(home, name, taken), home.key(name)
+        new, old = _staged_key_path(home, name, taken), home.key(name)
         # Remove the old companion first: a key can be read without a companion, but not with that of another key.
         companion(old).unlink(missing_ok=True)
         new.replace(old)
         companion(new).replace(companion(old))
-        left = _next(home, name, None)
+        left = _staged_key_path(home, name, None)
         left.unlink(missing_ok=True)
         companion(left).unlink(missing_ok=True)
 
 
-def _held(hand: Hand, member: str) -> RecordsInForce:
+def _counting_and_void(hand: Hand, member: str) -> RecordsInForce:
     """A record counts if it names an authority, or if a present key of the organization has signed it."""
     file, directory = hand.coalition(), KeyDirectory()
     for epoch in file.epochs:
@@ -363,7 +363,7 @@ def _in_force(records: Sequence[SignedRecord], back: Container[bytes]) -> list[S
     ]
 
 
-def _named(void: Sequence[SignedRecord], again: Sequence[str]) -> list[SignedRecord]:
+def _chosen_by_id(void: Sequence[SignedRecord], again: Sequence[str]) -> list[SignedRecord]:
     """Return the records that the user names, each by the beginning of its id."""
     if ALL in again:
         return list(void)
@@ -397,10 +397,10 @@ def held_credentials(hand: Hand, member: str) -> list[SignedRecord]:
         ConfigError: the home belongs to no coalition.
         StoreError: the store cannot be read.
     """
-    return [r for r in _held(hand, member).counting if r.header.kind == "credential"]
+    return [r for r in _counting_and_void(hand, member).counting if r.header.kind == "credential"]
 
 
-def _holder(record: SignedRecord) -> PublicKey | None:
+def _credential_key(record: SignedRecord) -> PublicKey | None:
     body = decode_body(record)
     return body.key if isinstance(body, Credential) else None
 

@@ -86,7 +86,9 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
         ConfigError: as `require_new`.
     """
     config, notes = require_new(home, wanted), list[str]()
-    addresses = card_addresses(wanted.addresses) if wanted.addresses else _reachable(config.listen, notes)
+    addresses = (
+        card_addresses(wanted.addresses) if wanted.addresses else _addresses_from_listen(config.listen, notes)
+    )
     if addresses and is_local(config.listen):
         notes.append(
             "only this machine can reach the node. Change that with: comity node start --address HOST:PORT"
@@ -118,7 +120,7 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
     return read_card(home.card), notes
 
 
-def _reachable(listen: str, notes: list[str]) -> tuple[str, ...]:
+def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
     """Return `listen` for the card, or nothing if it has no fixed port or names no single host; a note says which."""
     _, kind, host, _, port = listen.split("/")
     if port == "0":

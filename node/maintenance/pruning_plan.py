@@ -86,7 +86,7 @@ def open_store(path: Path) -> PrunedStore:
 
 def plan(store: PrunedStore, before: int, progress: OnPruneProgress = lambda _text, _done: None) -> Plan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
-    needed = _needed(store, before, progress)
+    needed = _needed_ids(store, before, progress)
     newest, now, planned = store.newest_rows(), SystemClock().now(), Plan(before)
     for done, (row, record) in enumerate(store.records()):
         if done % 1_000 == 0:
@@ -138,7 +138,7 @@ def carry_out(store: PrunedStore, planned: Plan, sign: Callable[[Mapping[str, in
     return store.compact()
 
 
-def _needed(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[bytes]:
+def _needed_ids(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)
@@ -148,7 +148,7 @@ def _needed(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[b
         return decoded(record, Form) if record is not None and log_of(record) != "governance" else None
 
     newer = (record.id for _, record in store.records() if record.header.at >= before)
-    standing = (version for head in store.heads() for version in _standing(store, head))
+    standing = (version for head in store.heads() for version in _versions_to_keep(store, head))
     needed: set[bytes] = set()
     for record_id, _ in closure((*newer, *standing), find):
         needed.add(record_id)
@@ -157,7 +157,7 @@ def _needed(store: PrunedStore, before: int, progress: OnPruneProgress) -> set[b
     return needed
 
 
-def _standing(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
+def _versions_to_keep(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
     """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back.
 
     If one of them waited for approval, go `VERSIONS_BACK_MAX` back: these may still wait, or be the last approved one.

@@ -119,7 +119,8 @@ def after_restore(home: Home) -> AfterRestore:
         ListedCredential(record.id.hex(), record.body.subject, place.file.name, state)
         for place, holdings in present
         for record in holdings.every(Credential)
-        if record.member == config.member and (state := _state(restores, taken, holdings, record))
+        if record.member == config.member
+        and (state := _state_after_restore(restores, taken, holdings, record))
     ]
     listed.sort(key=lambda credential: (credential.subject, credential.coalition))
     taken_back = [credential for credential in listed if credential.state != "waits"]
@@ -159,7 +160,7 @@ def _holdings(membership: Membership, config: Config) -> Holdings:
     return holdings
 
 
-def _state(
+def _state_after_restore(
     restores: Sequence[Restore],
     taken: RevocationsByKey,
     holdings: Holdings,

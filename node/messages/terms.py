@@ -41,11 +41,13 @@ def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
     sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
     sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
     if "column_classes" in parameters:
-        sentence = f"{sentence or 'a rule forbids such columns in this asset'} ({_followed(parameters)})"
+        sentence = (
+            f"{sentence or 'a rule forbids such columns in this asset'} ({_class_origins_phrase(parameters)})"
+        )
     return TermForm(cause.code, parameters, cause.rule, sentence)
 
 
-def _followed(parameters: Mapping[str, int | str]) -> str:
+def _class_origins_phrase(parameters: Mapping[str, int | str]) -> str:
     """Say which classes have followed the columns of a cause, and from which assets."""
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
     phrase = f"class {', '.join(map(visible_word, classes))}"

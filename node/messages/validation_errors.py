@@ -35,15 +35,18 @@ _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
     (r"Expected `(?:str|array)` of length >= 1", lambda _: "it is empty"),
     (
         r"Expected `str` of length ([<>])= (\d+)",
-        lambda m: f"it has {_beyond(m[1])} than {m[2]} characters",
+        lambda m: f"it has {_more_or_fewer(m[1])} than {m[2]} characters",
     ),
     (
         r"Expected `array` of length ([<>])= (\d+)",
-        lambda m: f"it has {_beyond(m[1])} than {m[2]} entries",
+        lambda m: f"it has {_more_or_fewer(m[1])} than {m[2]} entries",
     ),
     (r"Expected `array` of length (\d+)(?:, got .*)?", lambda m: f"it has to have {m[1]} entries"),
     (r"Expected `str` matching regex .*", lambda _: "it has characters that are not allowed there"),
-    (r"Expected `(?:int|float)` ([<>])= (\S+)", lambda m: f"it is {_beyond(m[1], 'less')} than {m[2]}"),
+    (
+        r"Expected `(?:int|float)` ([<>])= (\S+)",
+        lambda m: f"it is {_more_or_fewer(m[1], 'less')} than {m[2]}",
+    ),
     (r"Object missing required field `(.+)`", lambda m: f"the field {m[1]} is missing"),
     (r"Object contains unknown field `(.+)`", lambda m: f"there is no field {m[1]}"),
     (
@@ -54,7 +57,7 @@ _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
 )
 
 
-def _beyond(bound: str, below: str = "fewer") -> str:
+def _more_or_fewer(bound: str, below: str = "fewer") -> str:
     return "more" if bound == "<" else below
 
 

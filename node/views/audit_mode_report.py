@@ -199,16 +199,16 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     if seen.outcome in _PASSES:
         if any(reason.outcome not in _PASSES for reason in newest[asset]):
             return "solve first what stops this asset; this restriction then remains", ""
-        return _to_enforce(core, asset, seen, newest)
+        return _enforcing_advice(core, asset, seen, newest)
     if seen.cause.code == "input_without_lineage":
-        return _to_adopt(core, str(seen.cause.parameters["asset"]), seen)
+        return _adopting_advice(core, str(seen.cause.parameters["asset"]), seen)
     need = next(iter(seen.needs), None)
     if need is not None and need.code == "approval":
         wanted = str(need.parameters.get("class", ""))
         if not _class_has_holder(core, wanted):
             command = f"comity credential issue --subject SUBJECT --kind person --class {word(wanted)} --public FILE"
             return f"nobody can approve it yet: issue a credential with the class {wanted}", command
-        advice, command = _to_enforce(core, asset, seen, newest)
+        advice, command = _enforcing_advice(core, asset, seen, newest)
         return f"each run needs the approval of a holder of {wanted}: tell them, then {advice}", command
     term = need or seen.cause
     page = page_for(term.code, *(("need",) if need is not None else ("node", "cause")))
@@ -219,11 +219,11 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     return page.how, next(iter(commands), "")
 
 
-def _to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _enforcing_advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
     """How to enforce an asset. Its inputs come first, because only enforced steps make versions with lineage."""
-    first, why = _first(core, asset, seen, newest)
+    first, why = _first_to_enforce(core, asset, seen, newest)
     if first == asset and (lacking := _without_lineage(core, seen)):
-        return _to_adopt(core, lacking, seen)
+        return _adopting_advice(core, lacking, seen)
     if first != asset:
         named = named_here(core, first)
         if any(reason.outcome not in _PASSES for reason in newest.get(first, ())):
@@ -238,7 +238,7 @@ def _to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> 
     return advice, f"comity observe end {word(named_here(core, first))}"
 
 
-def _first(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
+def _first_to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple[str, str]:
     """The first asset under observation on the way to this one, and why it comes first.
 
     It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
@@ -255,7 +255,7 @@ def _first(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tuple
     return asset, why
 
 
-def _to_adopt(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
+def _adopting_advice(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
     if core.observed().covers(asset):

@@ -70,7 +70,7 @@ def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
             wrong[version] = WrongVersion(version, state, _is_newest(core, record, version))
     marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
     old = [r for r in held.every(Verification) if says_out_of_date(r.body)]
-    for mark in (*_looked_at(core, marks), *_looked_at(core, old)):
+    for mark in (*_newest_reports(core, marks), *_newest_reports(core, old)):
         for version in mark.header.subject:
             own_version = core.holdings.get(version, Actuation) if version not in wrong else None
             if own_version is None or own_version.member != member:
@@ -85,7 +85,7 @@ def own_wrong(core: CoalitionCore) -> list[WrongVersion]:
     return list(wrong.values())
 
 
-def _looked_at(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
+def _newest_reports(core: CoalitionCore, reports: Sequence[AnyRecord]) -> Sequence[AnyRecord]:
     """The newest reports. One withdrawal outdates all answers, and their reports must not hide that on the table."""
     if len(reports) > LOOKED_AT_MAX:
         assets = heads_by_asset(core.store, f"{core.identity.member}/{ANSWERS}", core.coalition)

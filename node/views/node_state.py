@@ -127,7 +127,9 @@ def status(
                 "member": name,
                 "connected": name in reachable,
                 "self": name == me.member,
-                "since": core.clock.started if name == me.member else _since(name, reachable, seen),
+                "since": core.clock.started
+                if name == me.member
+                else _connection_changed_at(name, reachable, seen),
                 "counted": name in voting,
                 "misbehaviour": proofs.get(name, {"count": 0, "proofs": []}),
                 "problem": problems[name].sentence,
@@ -153,7 +155,7 @@ def status(
         "faults_tolerated": epoch.faults,
         "tolerance": tolerance(len(epoch.members), epoch.quorum),
         "intents": core.standings(),
-        "waiting": _waiting_first(core),
+        "waiting": _newest_waiting(core),
         "log": log_status(core),
     }
 
@@ -168,7 +170,9 @@ def _nodes_seen(
     ]
 
 
-def _since(member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]) -> int:
+def _connection_changed_at(
+    member: str, reachable: AbstractSet[str], seen: Mapping[str, PeerConnection]
+) -> int:
     """Since when a member is connected or not; 0 if it was never connected since this node started."""
     up = member in reachable
     times = [s.since for node, s in seen.items() if member_of(node) == member and s.connected == up]
@@ -179,7 +183,7 @@ def _versions(core: CoalitionCore, member: str) -> list[str]:
     return sorted({text for node, text in core.node_versions.items() if text and member_of(node) == member})
 
 
-def _waiting_first(core: CoalitionCore) -> list[WaitingBrief]:
+def _newest_waiting(core: CoalitionCore) -> list[WaitingBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
     tracked_intents = [tracked for tracked in core.requester.under_way() if tracked.standing in UNDECIDED]
     tracked_intents.sort(key=lambda tracked: (tracked.intent.header.at, tracked.intent.id), reverse=True)

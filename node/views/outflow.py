@@ -73,7 +73,7 @@ class Outflow:
             body, header = row.read(Observation), row.read_header()
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
                 to = str(body.parameters.get(MEMBER, ""))
-                exits = {(_copy(_own_asset(core, version), to), "") for version in header.subject}
+                exits = {(_exit_of_copy(_own_asset(core, version), to), "") for version in header.subject}
         elif (asked := row.read(Intent)) is not None and is_own:
             exits = set(_own_exits(asked))
         elif asked is not None:
@@ -89,7 +89,7 @@ class Outflow:
                 self._signs[way].append((row.at, row.place, output))
 
 
-def _copy(asset: str, to: str) -> Exit:
+def _exit_of_copy(asset: str, to: str) -> Exit:
     """All answers about a table are one exit, under the table's name."""
     return Exit(asset.split("/")[2], "answer", to) if is_answer(asset) else Exit(asset, "copy", to)
 

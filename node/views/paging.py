@@ -79,7 +79,12 @@ class Start:
         )
 
     def __str__(self) -> str:
-        return ",".join([_word(self.place), *(f"{m}:{_word(at)}" for m, at in sorted(self.members.items()))])
+        return ",".join(
+            [
+                _format_place(self.place),
+                *(f"{m}:{_format_place(at)}" for m, at in sorted(self.members.items())),
+            ]
+        )
 
     def has(self, member: str, place: Place) -> bool:
         """Whether an entry is on this page or on a later one."""
@@ -273,7 +278,7 @@ def place_of(at: int, record: str) -> Place:
     return at, record[:PLACE_DIGITS]
 
 
-def _word(place: Place) -> str:
+def _format_place(place: Place) -> str:
     """A place as `Selection.before` names it."""
     return f"{place[0]}-{place[1]}"
 

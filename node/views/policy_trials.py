@@ -159,7 +159,7 @@ def _try_decision(
     decision, named = core.holdings.get(record.id), record.id.hex()
     if not is_decision(decision):
         return UnjudgedDecision(named, "records_missing", "the decision does not verify any more")
-    vote = _vote(core, decision.body.votes)
+    vote = _own_or_first_vote(core, decision.body.votes)
     if vote is None or missing_behind(core, vote):
         return UnjudgedDecision(
             named, "records_missing", "records that its votes rested on are not held here"
@@ -213,7 +213,7 @@ def _asked_under(case: Case, governance: Governance) -> Case:
     return replace(case, governance=governance, intent=replace(case.intent, body=body))
 
 
-def _vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
+def _own_or_first_vote(core: CoalitionCore, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
     """This organization's own vote among those that carry a decision, or else the first that is held."""
     first: VerifiedRecord[Vote] | None = None
     for vote_id in votes:

@@ -46,7 +46,7 @@ def releases(core: CoalitionCore) -> list[ReleaseEntry]:
     """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
     domains = (domain for member in core.holdings.epoch.members.values() for domain in member.namespaces)
     newest = _newest_versions(core, domains)
-    rows = [*_approved(core, newest), *_waiting(core, newest), *_results(core)]
+    rows = [*_agreement_rows(core, newest), *_waiting_rows(core, newest), *_result_rows(core)]
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
@@ -89,7 +89,7 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
         return []
     needs: dict[str, list[TermForm]] = {}
     newest = _newest_versions(core, own.namespaces)
-    for asset, member, lacks in _lacking(core, newest):
+    for asset, member, lacks in _awaiting_agreement(core, newest):
         needs.setdefault(asset, []).extend(copy_lacks(newest[asset].body, member, lacks))
     rows: dict[tuple[str, str], WaitingSummary] = {}
     for asset, lacked in needs.items():
@@ -116,7 +116,7 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
     recipients |= core.coalitions.held_back.get((asset, version.body.partition), set())
     causes: dict[bool, list[TermForm]] = {False: [], True: []}
     has_releases = any(bundle.policy.releases for bundle in core.policies)
-    for to in sorted(recipients or {member for _, member, _ in _lacking(core, {asset: version})}):
+    for to in sorted(recipients or {member for _, member, _ in _awaiting_agreement(core, {asset: version})}):
         if not has_releases and any(holder is not core for holder, _ in sharing(core, version, to)):
             # The receiver's coalition shows it, and commands name that one.
             continue
@@ -156,7 +156,9 @@ def _newest_versions(core: CoalitionCore, domains: Iterable[str]) -> dict[str, V
     return by_asset
 
 
-def _approved(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
+def _agreement_rows(
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+) -> Iterator[ReleaseEntry]:
     names = {subject_of(asset): asset for asset in newest}
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
@@ -179,7 +181,7 @@ def _approved(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]])
         }
 
 
-def _results(core: CoalitionCore) -> Iterator[ReleaseEntry]:
+def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
     for result in all_results(core):
         if result.state == "copied":
@@ -217,8 +219,10 @@ def _classes(version: VerifiedRecord[Actuation]) -> list[str]:
     return list(version.header.governance.data_classes) if version.header.governance is not None else []
 
 
-def _waiting(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
-    for asset, member, lacks in _lacking(core, newest):
+def _waiting_rows(
+    core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
+) -> Iterator[ReleaseEntry]:
+    for asset, member, lacks in _awaiting_agreement(core, newest):
         yield {
             "asset": asset,
             "to": member,
@@ -231,7 +235,7 @@ def _waiting(core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]) 
         }
 
 
-def _lacking(
+def _awaiting_agreement(
     core: CoalitionCore, newest: dict[str, VerifiedRecord[Actuation]]
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""

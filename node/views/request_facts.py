@@ -119,7 +119,7 @@ def _outputs(
     # A vote under older rules says nothing about those in force.
     is_current = vote is not None and vote.body.epoch == governance.epoch.id and is_open(core, intent)
     if vote is not None and is_current and not missing_behind(core, vote):
-        judged = _foreseen(core, vote.id) or judged
+        judged = _judged_with_needs_met(core, vote.id) or judged
         claims = tuple(
             Claim(index, part.outcome.mode, part.outcome.extent, part.state, part.outcome.obligations)
             for index, part in enumerate(judged)
@@ -131,7 +131,7 @@ def _outputs(
     states = dict(enumerate(part.state for part in judged)) | {i: e.claim.state for i, e in permitted.items()}
     bare = GovernanceState(0, intent.header.realm, (intent.member,), intent.body.purpose, 0)
     return [
-        (group, states.get(i) or _classed(governance, group.asset, bare), permitted.get(i))
+        (group, states.get(i) or _with_policy_classes(governance, group.asset, bare), permitted.get(i))
         for i, group in enumerate(groups)
     ]
 
@@ -143,14 +143,14 @@ def _permits(core: CoalitionCore, intent_id: bytes) -> dict[str, PermittedClass 
     return {group.asset: permitted for group, _, permitted in outputs}
 
 
-def _classed(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
+def _with_policy_classes(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
     """A state with the data classes that the policies of a coalition give to an asset, if they give any."""
     classes = {rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(asset))}
     return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))
 
 
 @lru_cache(maxsize=FORESEEN_MAX)
-def _foreseen(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]:
+def _judged_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJudgement, ...]:
     """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
     vote = core.holdings.get(vote_id, Vote)
     case: Case | None = case_behind(core, vote) if vote is not None else None
@@ -203,7 +203,10 @@ def _reader_lines(
     others = [
         e for e in beside if writer == core.identity.member and e is not None and e.governs(group.asset)
     ]
-    ruled = [([b.policy for b in e.bundles], _classed(e, group.asset, state)) for e in (governance, *others)]
+    ruled = [
+        ([b.policy for b in e.bundles], _with_policy_classes(e, group.asset, state))
+        for e in (governance, *others)
+    ]
     partners = sorted(
         {member for rules in (governance, *others) for member in rules.epoch.members} - {writer}
     )

@@ -84,7 +84,7 @@ class _UseSubject:
         return self.wanted is None or not self.wanted.isdisjoint(versions)
 
 
-def _named(core: CoalitionCore, name: str) -> Generator[None, None, _UseSubject]:
+def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UseSubject]:
     """Find what a name stands for, in the way of `comity lineage`.
 
     Raises:
@@ -178,7 +178,7 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
     Raises:
         Refused: `not_found`, with the nearest name.
     """
-    named = yield from _named(core, name)
+    named = yield from _find_subject(core, name)
     tally = _UsesCollector(core, named, period)
     readers: set[int] = set()
     for page in _versions(core, named.asset):
@@ -208,7 +208,11 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(tally.looks) - LISTED_MAX),
         "keys": tally.keys.listed(),
-        "unknown": [*_unrecorded(core, named.asset, period), *tally.unknown(copies), *_crossing_note(core)],
+        "unknown": [
+            *_unrecorded_use_notes(core, named.asset, period),
+            *tally.unknown(copies),
+            *_crossing_note(core),
+        ],
     }
 
 
@@ -217,7 +221,7 @@ class _UsesCollector:
 
     def __init__(self, core: CoalitionCore, named: _UseSubject, period: Period) -> None:
         self._core = core
-        self._named = named
+        self._subject = named
         self._period = period
         self.rows: dict[tuple[str, ...], AssetUse] = {}
         """By member, person, purpose and the asset that was made."""
@@ -243,7 +247,7 @@ class _UsesCollector:
             return
         self._versions.add(row.id)
         self._unbound += body.content.bound_by == "nothing"
-        if not self._named.has([row.id]):
+        if not self._subject.has([row.id]):
             return
         self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
         for at, member, copy in _copies(self._core, row.id):
@@ -281,7 +285,7 @@ class _UsesCollector:
         elif version.intent not in self._requests and row.member == self._core.identity.member:
             self._unasked[version.intent] = row.at
         key = (version.intent, version.asset)
-        if key in self._counted or not self._named.has(version.inputs):
+        if key in self._counted or not self._subject.has(version.inputs):
             return
         self._counted.add(key)
         if row.at in self._period:
@@ -292,7 +296,7 @@ class _UsesCollector:
         """Add the steps that could read the asset and have no result here."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
-        wanted = self._named.wanted or self._versions
+        wanted = self._subject.wanted or self._versions
         for number, row in enumerate(open_requests):
             asked = row.read(Intent)
             if asked is not None and may_have_run(self._core, row):
@@ -358,7 +362,7 @@ class _UsesCollector:
                 f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that"
                 " wrote nothing are not listed."
             )
-        writer = self._core.holdings.epoch.writer_of(self._named.asset)
+        writer = self._core.holdings.epoch.writer_of(self._subject.asset)
         if self.keys.listed() and writer != self._core.identity.member:
             yield "Only the writer's node knows everybody who got a key."
         partners = sorted({_partner(row["to"]) for row in copies})
@@ -400,7 +404,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
     Raises:
         Refused: as in `uses`.
     """
-    named = yield from _named(core, name)
+    named = yield from _find_subject(core, name)
     versions = set(named.wanted or ())
     if named.wanted is None:
         for page in _versions(core, named.asset):
@@ -408,9 +412,11 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
             yield None
     rows: dict[str, MadeFrom] = {}
     old: dict[str, OutOfDate] = {}
-    yield from _add_all_old(old, ((core, version) for version in sorted(versions)), period)
+    yield from _add_all_out_of_date(old, ((core, version) for version in sorted(versions)), period)
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
-        yield from _add_all_old(old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period)
+        yield from _add_all_out_of_date(
+            old, ((heir.holder, heir.row.id) for heir in portion if heir.is_new), period
+        )
         for descendant in portion:
             if descendant.made.asset != named.asset and descendant.row.at in period:
                 _add_made(rows, descendant)
@@ -421,7 +427,7 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
         "made": list(rows.values()),
         "out_of_date": list(old.values()),
         "unknown": [
-            *_unrecorded(core, named.asset, period),
+            *_unrecorded_use_notes(core, named.asset, period),
             *_copies_note(rows.values()),
             *_crossing_note(core),
             *[NOT_REACHED] * bool(old),
@@ -430,17 +436,17 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
     }
 
 
-def _add_all_old(
+def _add_all_out_of_date(
     rows: dict[str, OutOfDate], versions: Iterable[tuple[CoalitionCore, bytes]], period: Period
 ) -> Iterator[None]:
     reported = (pair for pair in versions if pair[0].holdings.adverse_about({pair[1]}))
     for number, (core, version) in enumerate(reported, 1):
-        _add_old(rows, core, version, period)
+        _add_out_of_date(rows, core, version, period)
         if number % WEIGHED_TOGETHER == 0:
             yield
 
 
-def _add_old(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
+def _add_out_of_date(rows: dict[str, OutOfDate], core: CoalitionCore, version: bytes, period: Period) -> None:
     """Add a version if it is out of date, with all that any coalition knows of it."""
     if not out_of_date(core.holdings, version, core.clock.now()):
         return
@@ -576,7 +582,7 @@ def _audit_readers(core: CoalitionCore, asset: str, period: Period) -> list[str]
     return sorted({row.asset for row, seen in within if asset in (*seen.inputs, *seen.read)})
 
 
-def _unrecorded(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
+def _unrecorded_use_notes(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
     name, observed, governance = named_here(core, asset), core.observed(), core.holdings.governance()
     readers = [named_here(core, reader) for reader in _audit_readers(core, asset, period)]

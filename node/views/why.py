@@ -386,14 +386,14 @@ def _newest_asking(core: CoalitionCore, asset: str, partition: str | None) -> se
     )
     newest: set[bytes] = set()
     for candidate in candidates:
-        if partition is None or _makes(core.store.get([candidate])[0], asset, partition):
+        if partition is None or _asks_for_partition(core.store.get([candidate])[0], asset, partition):
             newest.add(candidate)
         if len(newest) == OF_ASSET_MAX:
             break
     return newest
 
 
-def _makes(record: SignedRecord, asset: str, partition: str) -> bool:
+def _asks_for_partition(record: SignedRecord, asset: str, partition: str) -> bool:
     """This reads the intent without a check of its signature."""
     intent = decoded(record, Intent)
     groups = intent.body.classes if intent is not None else ()
@@ -504,7 +504,7 @@ def _rule_obligations(core: CoalitionCore, permit: Permit) -> list[Term]:
     ]
 
 
-def _written(
+def _written_versions(
     core: CoalitionCore, subject: WhySubject, intent: Intent, permit: VerifiedRecord[Permit]
 ) -> list[WrittenVersion]:
     """For each asset of a permit: the version that the question is about, or else the newest."""
@@ -560,7 +560,7 @@ def _explain(
         "intent": asked,
         "decision": decision,
         "work": _work(core, permit) if permit else [],
-        "written": _written(core, subject, record.body, permit) if permit else [],
+        "written": _written_versions(core, subject, record.body, permit) if permit else [],
         "classes_withheld": _classes_withheld(subject, record.body, permit.body) if permit else [],
         "column_classes": _column_classes(core, subject, record.body, permit.body) if permit else [],
         "column_copies": column_copies(core, record),
@@ -662,7 +662,7 @@ def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool
     if not asked.partition:
         return True
     of_run = core.store.get(core.store.asking(core.coalition, run=form.run))
-    return not of_run or any(_makes(record, asked.name, asked.partition) for record in of_run)
+    return not of_run or any(_asks_for_partition(record, asked.name, asked.partition) for record in of_run)
 
 
 def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
