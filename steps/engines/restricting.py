@@ -116,7 +116,7 @@ def restrict_query(
         rows = f"({query})" if is_staged else engine.temporary(query)
     before = engine.count(rows) if groups or conditions else None
     values = (permitted.values or PermitValues()).of(permitted.asset)
-    input_rows, rows = rows, _changed(engine, rows, types, changes, values, groups)
+    input_rows, rows = rows, _filtered_and_masked(engine, rows, types, changes, values, groups)
     if is_staged:
         input_rows = rows = engine.temporary(f"select * from {rows} comity_rows")
     if pseudonyms:
@@ -197,7 +197,7 @@ def withheld_report(columns: Collection[str], rows: int, permitted: PermittedOut
     return RestrictedTable(None, tuple(sorted(columns)), (WithheldForm(codes, names, rows),) if rows else ())
 
 
-def _changed(
+def _filtered_and_masked(
     engine: Engine,
     rows: str,
     types: Mapping[str, str],
@@ -243,7 +243,7 @@ def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
 
 def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: CountObligation) -> str:
     """The rows as `too_few` needs them for one obligation."""
-    return _changed(engine, rows, types, (), PermitValues(), [obliged])
+    return _filtered_and_masked(engine, rows, types, (), PermitValues(), [obliged])
 
 
 def _computed(engine: Engine, rows: str, kind: str, change: Change, values: PermitValues) -> Computed:
@@ -310,7 +310,7 @@ def within_obligations(
     persons = person_columns(obligations)
     for obligation in sorted(obligations, key=lambda obligation: obligation.code != MIN_COUNT):
         judged = (
-            f"select comity_rows.*, {_stays(engine, types, obligation, persons)} as {stays} from"
+            f"select comity_rows.*, {_meets_count_sql(engine, types, obligation, persons)} as {stays} from"
             f" {rows} comity_rows"
         )
         rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
@@ -322,7 +322,9 @@ def too_few(
 ) -> int:
     """The number of rows in small groups, or with low counts."""
     _require_numbers(engine, rows, types, obligations)
-    stays = " * ".join(_stays(engine, types, obliged, person_columns(obligations)) for obliged in obligations)
+    stays = " * ".join(
+        _meets_count_sql(engine, types, obliged, person_columns(obligations)) for obliged in obligations
+    )
     judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
     return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
 
@@ -342,7 +344,7 @@ def _require_numbers(
             raise no_numbers(name)
 
 
-def _stays(
+def _meets_count_sql(
     engine: Engine, types: Mapping[str, str], obliged: CountObligation, persons: Mapping[str, str]
 ) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""

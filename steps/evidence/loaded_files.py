@@ -58,10 +58,10 @@ class LoadedFiles:
     def changed(self) -> str:
         """A loaded file that was changed or removed since the beginning, or "". Raises as `measure_distributions`."""
         if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
-            self._found, self._looked_at = min(self._changed(), default=""), time.monotonic()
+            self._found, self._looked_at = min(self._changed_files(), default=""), time.monotonic()
         return self._found
 
-    def _changed(self) -> Iterator[str]:
+    def _changed_files(self) -> Iterator[str]:
         yield from (path for path, digest in self._digests.items() if digest_of(path) != digest)
         installed, _ = _installed_and_others(module_files())
         touched = [path for path in installed if is_touched(path, self._since_ns)]

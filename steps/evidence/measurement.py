@@ -125,7 +125,9 @@ class CodeMeasurement:
         With `ran`, only files count that may have run since the measurement. Raises as `measure_code`.
         """
         words, loaded = set(self._words), _loaded(self.root, None)
-        now = _mentioned(self.root, code_files(self.root, loaded.union(self._later)), self._loaded, words)
+        now = _hash_mentioned_files(
+            self.root, code_files(self.root, loaded.union(self._later)), self._loaded, words
+        )
         changed = {name for name, _ in now.items() ^ self._later.items()}
         if ran and not words & (_COMPUTED | _NEW_PROCESSES):
             changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
@@ -219,15 +221,15 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
         words.update(*(_name_words(root, files[name]) for name in loaded))
         loaded = frozenset[str]()
     known = frozenset(words)
-    later = _mentioned(root, files, loaded, words)
+    later = _hash_mentioned_files(root, files, loaded, words)
     cells_digest = measure_cells(cells) if cells is not None else ""
     beside = {CELLS: bytes.fromhex(cells_digest)} if cells_digest else {}
-    used = _listed({**digests, **later, **beside})
-    whole = _listed({**_hashed(root, files.values(), None), **beside})
+    used = _digest_and_count({**digests, **later, **beside})
+    whole = _digest_and_count({**_hashed(root, files.values(), None), **beside})
     return CodeMeasurement(root, *used, cells_digest, whole, loaded, known, later)
 
 
-def _listed(files: Mapping[str, bytes]) -> tuple[str, int]:
+def _digest_and_count(files: Mapping[str, bytes]) -> tuple[str, int]:
     return _digest(CODE_DOMAIN, "files", [[name, digest] for name, digest in files.items()]), len(files)
 
 
@@ -469,7 +471,7 @@ def _real_folder(folder: str) -> str:
     return f"{_real_folder(parent).rstrip(os.sep)}{os.sep}{name}"
 
 
-def _mentioned(
+def _hash_mentioned_files(
     root: Path, files: Mapping[str, Path], loaded: frozenset[str], words: set[bytes]
 ) -> dict[str, bytes]:
     """The digests of the files that may be read later: the code mentions their names, or they belong to dbt.

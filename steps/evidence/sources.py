@@ -138,7 +138,7 @@ class Code:
         known = [(self._by_real.get(os.path.realpath(file), file), name) for file, name in functions]
         if len(known) == 1 and known[0][0] in self.reachable and known[0][1] in self.text(known[0][0]).assets:
             return self.source([known[0][0]])
-        beside = {file for file, _ in known if file not in self._made and os.path.isfile(file)}
+        beside = {file for file, _ in known if file not in self._files_of_makers and os.path.isfile(file)}
         return self.source(self.makers.union(file for file in beside if not is_installed(file)))
 
     def source(self, roots: Iterable[str]) -> Source:
@@ -151,7 +151,7 @@ class Code:
         ]:
             files |= self.own(joining)
         lists = [self._shared_list, *map(self._single, sorted(files - self.shared))]
-        return Source(lists, lambda: self._changed(files | self.shared))
+        return Source(lists, lambda: self._changed_file(files | self.shared))
 
     @cached_property
     def _registering(self) -> dict[str, set[str]]:
@@ -170,7 +170,7 @@ class Code:
         return {file for file in self.own([path]) if self.text(file).keeps}
 
     @cached_property
-    def _made(self) -> set[str]:
+    def _files_of_makers(self) -> set[str]:
         return self.own(self.makers) | self.shared
 
     @cached_property
@@ -179,7 +179,7 @@ class Code:
 
     @cached_property
     def _shared_list(self) -> dict[str, str]:
-        return self._listed(self.shared)
+        return self._digests_by_path(self.shared)
 
     @cached_property
     def _factories(self) -> set[str]:
@@ -192,13 +192,13 @@ class Code:
         )
         return text.definitions.union(from_factories)
 
-    def _listed(self, files: Iterable[str]) -> dict[str, str]:
+    def _digests_by_path(self, files: Iterable[str]) -> dict[str, str]:
         return {os.path.relpath(path, self.root): self.text(path).digest for path in sorted(files)}
 
     def _listed_alone(self, path: str) -> dict[str, str]:
-        return self._listed([path])
+        return self._digests_by_path([path])
 
-    def _changed(self, files: set[str]) -> str:
+    def _changed_file(self, files: set[str]) -> str:
         """A file that was changed, added or removed. The process does not read a module again that it had loaded."""
         entries, below = cache(_entries), cache(_below)
         changed = {

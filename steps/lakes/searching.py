@@ -68,7 +68,7 @@ class Search:
             beyond = self._not_permitted(columns)
             has_deleted_rows = name not in current or current[name] in hiding
             if beyond or (has_deleted_rows and self._filters_rows()):
-                remedy = self._rewriting(beyond) if name in current else self._kept_by(name)
+                remedy = self._rewriting(beyond) if name in current else self._why_kept(name)
                 findings.append(
                     Finding(name, sorted({column.name for column in beyond}), name in current, remedy)
                 )
@@ -98,7 +98,7 @@ class Search:
         for log, beyond in sorted(by_log.items()):
             remedy = "It has minima and maxima. They go when you rewrite the table's files, and prune again."
             if log in self.history.shared:
-                remedy = self._kept_by(log)
+                remedy = self._why_kept(log)
             if beyond:
                 yield Finding(log, sorted(beyond), current=False, remedy=remedy)
 
@@ -137,7 +137,7 @@ class Search:
             beyond += (column for column, _ in beyond_permit(columns, without_lists, self.declared))
         return beyond
 
-    def _kept_by(self, name: str) -> str:
+    def _why_kept(self, name: str) -> str:
         if name in self.history.shared:
             return f"It stays as long as {self.history.shared[name]} needs it."
         return "The table does not read it. Delete it yourself, unless a running writer has made it."

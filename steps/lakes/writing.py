@@ -110,20 +110,20 @@ class LakeOutput:
                 return
             self._hashes = lake.noted()
             is_noted = bool(self._hashes)
-            is_recorded = self._recorded(lake.content(self._hashes)).admitted
+            is_recorded = self._compare_with_record(lake.content(self._hashes)).admitted
             if is_noted and not is_recorded:
                 self._hashes = {}
-                is_recorded = self._recorded(lake.content(self._hashes)).admitted
-            previous = self._recorded(UNBOUND)
+                is_recorded = self._compare_with_record(lake.content(self._hashes)).admitted
+            previous = self._compare_with_record(UNBOUND)
             try:
                 self._require_same_keys(previous)
-                is_met = self._met(lake) == _met_in(previous)
+                is_met = self._restrictions_tag(lake) == _restrictions_tag_in(previous)
                 if not (is_met and is_recorded):
                     self._require_old_rows(lake, is_met=is_met)
             except UnwritableError as exc:
                 rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
                 problem = (
-                    f"{lake.name} would keep old rows, and {_fact(exc)}{rules}. Comity changes no old rows."
+                    f"{lake.name} would keep old rows, and {_first_sentence(exc)}{rules}. Comity changes no old rows."
                     f" Update or delete them yourself, or start anew. {mode.rebuild}"
                 )
                 raise unwritable(exc.cause.code, problem, **exc.cause.parameters) from None
@@ -192,23 +192,27 @@ class LakeOutput:
                     terms = [term for term in self._held.permitted.obligations if term.code in codes]
                     self._checked(content, lake, replace(self._held.permitted, obligations=terms))
         lake.note(self._hashes)
-        met = self._met(lake) + self._files_met(lake) if content.columns else ""
+        met = self._restrictions_tag(lake) + self._files_met(lake) if content.columns else ""
         older = [name for name in content.columns if has_old and not named(self._empty, name)]
         content = replace(content, media_type=content.media_type + met, older_columns=older)
         return with_older_rows(content, kept=has_old)
 
     def adopted(self, lake: Lake, measurement: MeasuredVersion) -> MeasuredVersion:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
-        previous, permitted = self._recorded(UNBOUND), self._held.permitted
-        met = _met_in(previous) if _met_in(previous) and self._was_compacted(lake) else ""
+        previous, permitted = self._compare_with_record(UNBOUND), self._held.permitted
+        met = (
+            _restrictions_tag_in(previous)
+            if _restrictions_tag_in(previous) and self._was_compacted(lake)
+            else ""
+        )
         try:
             self._require_same_keys(previous, must_know=True)
             measurement = self._checked(
-                measurement, lake, as_met(permitted) if met == self._met(lake) else permitted
+                measurement, lake, as_met(permitted) if met == self._restrictions_tag(lake) else permitted
             )
         except UnwritableError as exc:
             raise unwritable(
-                exc.cause.code, f"{lake.name} has old rows, and {_fact(exc)}. Rebuild the table"
+                exc.cause.code, f"{lake.name} has old rows, and {_first_sentence(exc)}. Rebuild the table"
             ) from None
         with readable():
             self._require_files(lake, lake.files)
@@ -247,13 +251,13 @@ class LakeOutput:
         for column, error in beyond_permit(columns, self._held.permitted, self._held.declared):
             emptied = [column.shown_as] if column.shown_as else []
             fact = str(error) + "".join(f", now named {name!r}" for name in emptied if name != column.name)
-            raise self._kept_in_files(lake, error, fact, emptied)
+            raise self._kept_in_files_error(lake, error, fact, emptied)
         if any(data.hides_rows for data in files if data.file not in checked):
             try:
                 self._checked(UNBOUND, lake, seen=lake.seen_with_deleted_rows())
             except UnwritableError as exc:
-                fact = f"with the rows behind a deletion vector or a delete file, {_fact(exc)}"
-                raise self._kept_in_files(lake, exc, fact, []) from None
+                fact = f"with the rows behind a deletion vector or a delete file, {_first_sentence(exc)}"
+                raise self._kept_in_files_error(lake, exc, fact, []) from None
 
     def _unchecked_columns(self, lake: Lake, data: DataFile) -> Iterator[FileColumn]:
         is_renamed = data in self._old
@@ -264,7 +268,7 @@ class LakeOutput:
             if not file.name.endswith(".puffin"):
                 yield from (replace(column, shown_as="") for column in lake.columns_in(file.name))
 
-    def _kept_in_files(
+    def _kept_in_files_error(
         self, lake: Lake, error: UnwritableError, fact: str, emptied: Sequence[str]
     ) -> UnwritableError:
         problem = (
@@ -305,11 +309,11 @@ class LakeOutput:
             for snapshot in islice(lake.earlier(), SNAPSHOTS_MAX):
                 if snapshot.rows(snapshot.files) != rows:
                     continue
-                if self._recorded(snapshot.content(hashes)).admitted:
+                if self._compare_with_record(snapshot.content(hashes)).admitted:
                     return content_digest(snapshot.table()) == content_digest(lake.table())
         return False
 
-    def _recorded(self, measurement: MeasuredVersion) -> ReadAnswer:
+    def _compare_with_record(self, measurement: MeasuredVersion) -> ReadAnswer:
         """The node's comparison of a content with the newest record."""
         permitted, realm = self._held.permitted, self._course.answer.apart
         form = ReadForm(
@@ -332,7 +336,7 @@ class LakeOutput:
                 problem = "their pseudonyms are of another key"
             raise unwritable(KEYS_DIFFER, f"{problem}, so one person could have two pseudonyms")
 
-    def _met(self, lake: Lake) -> str:
+    def _restrictions_tag(self, lake: Lake) -> str:
         """The part of a media type that names the restrictions, with the entries of their lists."""
         permitted = self._held.permitted
         allowed = allowed_names(lake.schema.names, permitted, any_case)
@@ -349,9 +353,14 @@ class LakeOutput:
         return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
 
     def _files_met(self, lake: Lake) -> str:
-        """As `_met`, for the files, which can have more columns than the schema. Earlier releases wrote none."""
+        """As `_restrictions_tag`, for files, which can have columns beyond the schema. Earlier releases wrote none."""
         permitted = self._held.permitted
-        terms = [self._met(lake), permitted.columns, permitted.withheld_keys, permitted.all_columns]
+        terms = [
+            self._restrictions_tag(lake),
+            permitted.columns,
+            permitted.withheld_keys,
+            permitted.all_columns,
+        ]
         terms += [sorted(permitted.ended), self._held.is_strict]
         return f"; files={hashlib.sha256(ascii(terms).encode()).digest()[:_MET_BYTES].hex()}"
 
@@ -396,11 +405,11 @@ def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
             raise unwritable(NOT_ENFORCEABLE, f"{why}. Append or overwrite instead")
 
 
-def _met_in(previous: ReadAnswer) -> str:
+def _restrictions_tag_in(previous: ReadAnswer) -> str:
     return "".join(re.findall(r"; met=\w+", previous.media_type))
 
 
-def _fact(error: UnwritableError) -> str:
+def _first_sentence(error: UnwritableError) -> str:
     """The first sentence of an error about a store. The others give advice for other stores."""
     sentence = str(error).partition(". ")[0]
     return sentence.removeprefix("its store keeps older rows, and ").replace("its store still", "it still")

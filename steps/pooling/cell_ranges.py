@@ -63,16 +63,18 @@ class Checker:
         """The conflicts among the cells that a layer would give exactly."""
         comparisons = self._comparisons(Candidate(layer, self._context))
         conflicts = [conflict for comparison in comparisons for conflict in comparison.conflicts(layer.exact)]
-        return _pressing(conflicts, layer.exact, self._known(layer))
+        return _open_conflicts(conflicts, layer.exact, self._left_exact_before(layer))
 
     def settle(self, layers: Sequence[Layer], *, as_ranges: bool) -> dict[int, Range]:
         """The cells of one figure that cannot be exact. The first layer has all its cells, and the others have some."""
         candidates = [Candidate(layer, self._context) for layer in layers if layer.exact.any()]
         if not candidates:
             return {}
-        compared = [(new.layer, self._comparisons(new), self._known(new.layer)) for new in candidates]
+        compared = [
+            (new.layer, self._comparisons(new), self._left_exact_before(new.layer)) for new in candidates
+        ]
         counts, known = layers[0].counts, compared[0][2]
-        conflicts = _pressing(
+        conflicts = _open_conflicts(
             [*self._ranges_of_same_rows(layers[0]), *inner_conflicts(candidates[0])], layers[0].exact, known
         )
         # A range goes to the first large count, so that sites blur the same group and the choice shows no order.
@@ -84,7 +86,7 @@ class Checker:
             for layer, comparisons, is_known in compared:
                 exact = _without(layer.exact, list(blurred))
                 for comparison in comparisons:
-                    conflicts += _pressing(comparison.conflicts(exact), exact, is_known)
+                    conflicts += _open_conflicts(comparison.conflicts(exact), exact, is_known)
             if len(conflicts) == before:
                 break
         if as_ranges and blurred:
@@ -123,7 +125,7 @@ class Checker:
                     count = int(new.counts[cell])
                     yield Conflict((cell,), low - count, high and high - count, cause, is_inherited=True)
 
-    def _known(self, new: Layer) -> Array:
+    def _left_exact_before(self, new: Layer) -> Array:
         """Whether each cell has left exact before. A range would hide nothing of such a cell."""
         layers = (old for old in (*self._earlier, *self._entry.layers) if old.is_comparable(new))
         marks = [old.marks[old.exact] for old in layers]
@@ -141,7 +143,7 @@ def _without(exact: Array, cells: list[int]) -> Array:
     return exact
 
 
-def _pressing(conflicts: list[Conflict], exact: Array, known: Array) -> list[Conflict]:
+def _open_conflicts(conflicts: list[Conflict], exact: Array, known: Array) -> list[Conflict]:
     """The conflicts among exact cells. Cells that have all left exact before inherit no range."""
     return [
         conflict

@@ -130,8 +130,10 @@ class Comparison:
         self._end = self._new.end + old.end
         self._units = {self._new.unit, old.unit}
         (new_cells, new_rows), (old_cells, old_rows) = self._new.sample, old.sample
-        self._of_new = self._counted(new_cells, cells_at(self._context.read(old.planes), old.end, new_rows))
-        self._of_old = self._counted(candidate.labels[old_rows], old_cells)
+        self._of_new = self._count_overlaps(
+            new_cells, cells_at(self._context.read(old.planes), old.end, new_rows)
+        )
+        self._of_old = self._count_overlaps(candidate.labels[old_rows], old_cells)
         self._overlaps = _Overlaps(*map(np.concatenate, zip(self._of_new, self._of_old, strict=True)))
         self._is_sampled = True
         self._parents = self._containing_cells()
@@ -147,7 +149,7 @@ class Comparison:
             is_open = is_used & ~is_even & self._may_be_few(subtractions, side)
             if is_open.any():
                 if self._is_sampled:
-                    self._overlaps = self._counted(self._candidate.labels, self._old_labels())
+                    self._overlaps = self._count_overlaps(self._candidate.labels, self._old_labels())
                     self._is_sampled, self._parents = False, self._containing_cells()
                     return self.conflicts(exact)
                 conflicts += self._of_other_rows(subtractions, is_open, side)
@@ -167,7 +169,7 @@ class Comparison:
         kind = np.min_scalar_type(self._new.end * self._old.end)
         return new.astype(kind) * kind.type(self._old.end) + old.astype(kind)
 
-    def _counted(self, new: Array, old: Array) -> _Overlaps:
+    def _count_overlaps(self, new: Array, old: Array) -> _Overlaps:
         if self._new.end * self._old.end <= max(_DENSE_PAIRS, len(new)):
             table = np.bincount(self._joint(new, old))
             pairs = np.flatnonzero(table)

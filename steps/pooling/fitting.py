@@ -120,18 +120,20 @@ def _mapped(cells: Any, mapping: Mapping[str, str]) -> Any:
         return cells
     texts = as_text(cells).fill_null("")
     yours = pa.array([value.strip() for value in mapping])
-    places = pc.coalesce(*(pc.index_in(form, value_set=yours) for form in (texts, _without_zeros(texts))))
+    places = pc.coalesce(
+        *(pc.index_in(form, value_set=yours) for form in (texts, _without_zero_fraction(texts)))
+    )
     return pc.coalesce(pa.array(list(mapping.values())).take(places), texts)
 
 
-def _without_zeros(texts: Any) -> Any:
+def _without_zero_fraction(texts: Any) -> Any:
     return pc.replace_substring_regex(texts, r"^(-?\d+)\.0*$", r"\1")
 
 
 def _person_ids(cells: Any) -> Any:
     if any(word in str(cells.type) for word in ("binary", "uuid")):
         cells = pa.array([str(value) if value else None for value in cells.to_pylist()], pa.string())
-    ids = _without_zeros(without_placeholders(as_text(cells)))
+    ids = _without_zero_fraction(without_placeholders(as_text(cells)))
     if 0 < len(ids) == ids.null_count:
         raise _MisfitError("is empty, so persons cannot be counted: fill it with their ids")
     return ids

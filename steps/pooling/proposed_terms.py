@@ -79,11 +79,11 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     return proposed
 
 
-def _words(name: str) -> str:
+def _name_as_words(name: str) -> str:
     return " ".join(re.findall(r"[^\W\d_]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name))).lower()
 
 
-def _distinct(values: Any) -> int:
+def _count_distinct(values: Any) -> int:
     try:
         return len(values.drop_null().unique())
     except pa.ArrowNotImplementedError:
@@ -102,12 +102,14 @@ def _named_person(sample: Any, person: str) -> str | None:
 def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
     names: list[str] = sample.column_names
     likely = [
-        name for name in names if _PERSON.fullmatch(_words(name)) and _distinct(sample[name]) > _TWO_VALUES
+        name
+        for name in names
+        if _PERSON.fullmatch(_name_as_words(name)) and _count_distinct(sample[name]) > _TWO_VALUES
     ]
     if len(likely) == 1:
         return likely[0]
     possible = (name for name in names if name in personal or _is_identifier(name))
-    repeating = (name for name in possible if _distinct(sample[name]) < len(sample[name].drop_null()))
+    repeating = (name for name in possible if _count_distinct(sample[name]) < len(sample[name].drop_null()))
     if unclear := likely or list(repeating):
         raise ConfigError(
             f"{' or '.join(unclear)} may identify a person, and the least group counts persons. Name the column with"
@@ -117,14 +119,14 @@ def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
 
 
 def _is_identifier(name: str) -> bool:
-    return any(pattern.fullmatch(_words(name)) for pattern in (_PERSON, _IDENTIFIER))
+    return any(pattern.fullmatch(_name_as_words(name)) for pattern in (_PERSON, _IDENTIFIER))
 
 
 def _unfit_name(name: str) -> str:
     reasons = {
         "an identifier": _is_identifier(name),
-        "a row number": _ROW_NUMBER.fullmatch(_words(name)) and not name.isdecimal(),
-        "free text": _FREE_TEXT.fullmatch(_words(name)),
+        "a row number": _ROW_NUMBER.fullmatch(_name_as_words(name)) and not name.isdecimal(),
+        "free text": _FREE_TEXT.fullmatch(_name_as_words(name)),
     }
     return next((reason for reason, applies in reasons.items() if applies), "")
 
@@ -141,7 +143,9 @@ def _typed(cells: Any) -> tuple[Any, str]:
             continue
         is_code = column.type in ("integer", "float") and any_matches(as_text(cells), "^0[0-9]")
         # A column with only `F` may be a sex.
-        is_letter = column.type == "boolean" and cells.type != pa.bool_() and _distinct(fitted.table[0]) == 1
+        is_letter = (
+            column.type == "boolean" and cells.type != pa.bool_() and _count_distinct(fitted.table[0]) == 1
+        )
         return (as_text(cells), "text") if is_code or is_letter else (fitted.table[0], column.type)
     return cells, ""
 
@@ -152,10 +156,10 @@ def _unfit_values(pairs: Any, column_type: str) -> str:
         return "no values"
     if not column_type:
         return "values of another type"
-    distinct = _distinct(values)
+    distinct = _count_distinct(values)
     if column_type == "text":
         is_long = pc.mean(pc.utf8_length(values)).as_py() > _CATEGORY_CHARS_MAX
-        is_single = distinct > max(LISTED_MAX, _distinct(pairs["person"]) * 4 // 5)
+        is_single = distinct > max(LISTED_MAX, _count_distinct(pairs["person"]) * 4 // 5)
         return "free text or an identifier" if is_long or is_single else ""
     if (column_type, distinct) == ("integer", max(len(values), LEAST_GROUP)):
         return "a row number" if pc.max(values).as_py() - pc.min(values).as_py() < distinct else ""

@@ -84,7 +84,11 @@ class Ledger:
         pair(list(new))
         for _ in range(_ROUNDS):
             if min(len(rows), len(free)) >= _FEW_ROWS:
-                pair(_unchanged(_salted(new, rows), _salted(old, free), person, has_persons=has_persons))
+                pair(
+                    _unchanged_columns(
+                        _salted(new, rows), _salted(old, free), person, has_persons=has_persons
+                    )
+                )
         tolerated = len(numbers) if has_persons else _REPLACED_MAX * min(len(numbers), self.present.sum())
         if min(len(rows), self.present[free].sum()) <= max(tolerated, _FEW_ROWS):
             for changed in (name for name in new if name != person):
@@ -156,7 +160,7 @@ def _overlap(ours: Array, theirs: Array) -> float:
     return float(partners / max(1, min(len(ours), len(theirs))))
 
 
-def _unchanged(
+def _unchanged_columns(
     ours: Mapping[str, Array], theirs: Mapping[str, Array], person: str, *, has_persons: bool
 ) -> list[str]:
     """Columns in which most of these rows have kept their values, if they are enough to recognise a row."""

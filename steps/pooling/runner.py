@@ -202,7 +202,7 @@ class SiteRunner(Runner):
             # A file has no version, so its classes and its coalitions reach the answer through the extract.
             outputs = [replace(output, reads=None if data.table else [data.asset]) for output in outputs]
             outputs.insert(
-                0, OutputForm(_extract(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False)
+                0, OutputForm(_extract_name(data), "", columns, EXTRACT_TYPE, reversible=True, samples=False)
             )
         inputs = [
             InputForm(data.asset, partition) for partition in (data.table.partitions if data.table else ())
@@ -224,8 +224,8 @@ class SiteRunner(Runner):
             raise StepRefused(f"step {step.step} is refused: {asking.listed(causes)}", causes, answer)
         assets = {output.asset for output in step.outputs}
         course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
-        for asset in assets - {_extract(data)}:
-            met = course.permitted(_extract(data), "").obligations if data.is_governed else []
+        for asset in assets - {_extract_name(data)}:
+            met = course.permitted(_extract_name(data), "").obligations if data.is_governed else []
             recording.require_whole(course, course.permitted(asset, ""), met)
         if course.has_permit:
             course.start(course.all_permitted(), has_read=True)
@@ -246,13 +246,13 @@ class SiteRunner(Runner):
 
     def _table(self, course: Course, data: OfferedData) -> SiteTable:
         """The extract under the step's permit. A kept one serves only if it would be made in the same way now."""
-        begun = course.begun(course.permitted(_extract(data), "")) if data.is_governed else None
+        begun = course.begun(course.permitted(_extract_name(data), "")) if data.is_governed else None
         permitted, memory = begun.permitted if begun else None, self._memory(data)
         name = msgspec.json.encode([data.terms, data.form.file, data.asset])
         applied = permitted and (permitted.columns, permitted.obligations, permitted.values)
         basis = hashlib.sha256(msgspec.json.encode([data, applied, memory is None], order="sorted")).digest()
         loaded = self._loaded.pop(name, None)
-        if loaded is None or not self._serves(loaded, basis, course):
+        if loaded is None or not self._is_reusable(loaded, basis, course):
             del loaded
             loaded = self._load(course, data, permitted, basis)
         self._loaded[name] = loaded
@@ -263,7 +263,7 @@ class SiteRunner(Runner):
             begun.discard(measured, TermForm("extract_served"), passed=True)
         return loaded.table
 
-    def _serves(self, loaded: _Loaded, basis: bytes, course: Course) -> bool:
+    def _is_reusable(self, loaded: _Loaded, basis: bytes, course: Course) -> bool:
         if loaded.basis != basis:
             return False
         return all(
@@ -295,7 +295,7 @@ class SiteRunner(Runner):
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))
 
 
-def _extract(data: OfferedData) -> str:
+def _extract_name(data: OfferedData) -> str:
     """The name of the extract. No step has applied any rule to a file, so the members decide as on the asset itself."""
     return data.asset if data.table is None else extract_of(member_of(data.asset), data.asset)
 

@@ -102,7 +102,9 @@ def _canonical_columns(column: Any) -> Iterable[Any]:
         return (column.cast(pa.time64("us"), safe=False),)
     if types.is_duration(kind):
         return (column.cast(pa.duration("us"), safe=False).cast(pa.int64()),)
-    return (pa.array([None if cell is None else _cell(cell) for cell in column.to_pylist()], pa.binary()),)
+    return (
+        pa.array([None if cell is None else _cell_digest(cell) for cell in column.to_pylist()], pa.binary()),
+    )
 
 
 def _numbers(column: Any) -> Iterable[Any]:
@@ -135,7 +137,7 @@ def _digits(number: Decimal) -> str:
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
-def _cell(value: object) -> bytes:
+def _cell_digest(value: object) -> bytes:
     hashing = _Hashing()
     hashing.take(value)
     return hashing.digest.digest()
@@ -163,10 +165,10 @@ class _Hashing:
         self._above.append(id(value))
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)
-            self._update("map", b"".join(sorted(map(self._apart, entries.items()))))
+            self._update("map", b"".join(sorted(map(self._unordered_digest, entries.items()))))
         elif isinstance(value, AbstractSet):
             members = cast("AbstractSet[object]", value)
-            self._update("set", b"".join(sorted(map(self._apart, members))))
+            self._update("set", b"".join(sorted(map(self._unordered_digest, members))))
         elif isinstance(value, (list, tuple)):
             parts = cast("list[object]", value)
             self._update("list", str(len(parts)).encode())
@@ -186,7 +188,7 @@ class _Hashing:
         for more in state[1:3]:
             self.take(list(more) if more is not None else None)
 
-    def _apart(self, value: object) -> bytes:
+    def _unordered_digest(self, value: object) -> bytes:
         """The digest of a part whose place in the whole means nothing."""
         part = _Hashing(self.left)
         part._above = self._above

@@ -280,7 +280,9 @@ def table_csv(table: Any) -> bytes:
         duckdb_types.quoted(name) if _is_exact(field.type) or _NEEDS_QUOTES.search(name) else name
         for name, field in zip(names, table.schema, strict=True)
     ]
-    return _file(header, [_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs])
+    return _join_into_csv(
+        header, [_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
+    )
 
 
 def data_frame(data: bytes) -> Any:
@@ -328,7 +330,7 @@ def with_quotes(data: bytes, columns: Collection[str]) -> bytes:
         needs = pc.invert(is_missing) if is_wanted else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
         written.append(pc.if_else(needs, _quoted_cells(text), text))
     header = [duckdb_types.quoted(name) if _NEEDS_QUOTES.search(name) else name for name in names]
-    return _file(header, written)
+    return _join_into_csv(header, written)
 
 
 def as_moments(column: Any) -> Any:
@@ -359,7 +361,7 @@ def _quoted_texts(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
     return {place: text for place, text in columns.items() if len(text) - text.null_count == quoted[1][place]}
 
 
-def _file(header: Sequence[str], cells: Sequence[Any]) -> bytes:
+def _join_into_csv(header: Sequence[str], cells: Sequence[Any]) -> bytes:
     """A CSV file from its names and the cells of each column, which have their quotes."""
     missing = "" if len(header) > 1 else _NOTHING
     filled = (column.cast(pa.large_string()).fill_null("") for column in cells)

@@ -117,7 +117,9 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
         written, changed = _with_points(table, written, settings.decimal)
     if written is data or b'"' not in data:
         return written
-    return csv_cells.with_quotes(written, [name for name in _quoted(table, written) if name not in changed])
+    return csv_cells.with_quotes(
+        written, [name for name in _columns_text_by_quotes(table, written) if name not in changed]
+    )
 
 
 def _refuse(problem: str) -> NoReturn:
@@ -373,7 +375,7 @@ def _uniform_bytes(table: _Table) -> bytes:
     return sink.getvalue()
 
 
-def _quoted(table: _Table, data: bytes) -> list[str]:
+def _columns_text_by_quotes(table: _Table, data: bytes) -> list[str]:
     """The columns whose cells are text only by their quotes in the file. `data` is the table in the one form."""
     names = csv_cells.column_names(data)
     texts = csv_cells.cells(data, names, names)

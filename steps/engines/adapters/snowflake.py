@@ -80,7 +80,7 @@ class Snowflake(Other):
             return {col.name: _type_of(col) for col in cursor.describe(f"select * from {rows} comity_rows")}
 
     def kind(self, name: str) -> Kind:
-        return _about(name)[0]
+        return _type_entry(name)[0]
 
     def example(self, rows: str, column: str) -> Any:
         return _array([], self.columns(rows)[column])
@@ -113,7 +113,7 @@ class Snowflake(Other):
         return Computed(f"cast({results}.v:c::varchar as {result})", join)
 
     def _cell(self, column: str, kind: str) -> str:
-        return f"coalesce({_about(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
+        return f"coalesce({_type_entry(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
 
     def _keys_query(self, rows: str, column: str, kind: str) -> str:
         value = f"any_value(comity_rows.{self.quote(column)})"
@@ -140,7 +140,7 @@ class Snowflake(Other):
             )
         return whole
 
-    def _listed(self, what: str, view: str, name: Name, also: str = "") -> list[str]:
+    def _from_information_schema(self, what: str, view: str, name: Name, also: str = "") -> list[str]:
         """A column of `information_schema`, for the rows about a schema or a table."""
         parts = zip(("table_schema", "table_name"), name[1:], strict=False)
         where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
@@ -150,17 +150,25 @@ class Snowflake(Other):
 
     def found(self, name: Name) -> Name | None:
         whole = self._whole_name(name)
-        return whole if any(self._listed("1", view, whole) for view in ("tables", "views")) else None
+        return (
+            whole
+            if any(self._from_information_schema("1", view, whole) for view in ("tables", "views"))
+            else None
+        )
 
     def beside(self, name: Name) -> list[str]:
-        return self._listed("table_name", "tables", name[:2])
+        return self._from_information_schema("table_name", "tables", name[:2])
 
     def obstacle(self, name: Name) -> str:
         plain = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
-        return "" if self._listed("1", "tables", name, plain) else "it is a view, or no standard table"
+        return (
+            ""
+            if self._from_information_schema("1", "tables", name, plain)
+            else "it is a view, or no standard table"
+        )
 
     def required(self, name: Name) -> set[str]:
-        return set(self._listed("column_name", "columns", name, "and is_nullable = 'NO'"))
+        return set(self._from_information_schema("column_name", "columns", name, "and is_nullable = 'NO'"))
 
     def dataset(self, name: Name) -> DatasetForm | None:
         return table_dataset(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
@@ -198,14 +206,14 @@ def _type_of(column: Any) -> str:
     return f"{kind}({column.scale})" if kind.startswith("time") else kind.replace("real", "double")
 
 
-def _about(kind: str) -> tuple[Kind, str, str]:
+def _type_entry(kind: str) -> tuple[Kind, str, str]:
     return next(entry for form, entry in _TYPES.items() if re.fullmatch(form, kind))
 
 
 def _array(values: Sequence[Any], kind: str) -> Any:
     from comity.steps.tables.arrow import pa
 
-    family, alias, _ = _about(kind)
+    family, alias, _ = _type_entry(kind)
     is_large = family == "whole" and any(abs(int(value or 0)) >> 63 for value in values)
     if (number := re.fullmatch(r"number\((\d+),(\d+)\)", kind)) and (is_large or not alias):
         return pa.array(values, pa.decimal128(*map(int, number.groups())))

@@ -128,9 +128,9 @@ class Spark(Engine):
         condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hides else None
         return (condition[0] if condition else "") + super().said(error, hides=hides)
 
-    def _later(self, release: Callable[..., object], *arguments: object) -> None:
+    def _release_at_end(self, release: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
-        self._releases.callback(_quiet, release, *arguments)
+        self._releases.callback(_ignoring_errors, release, *arguments)
 
     def frame(self, rows: str) -> Any:
         return self.connection.sql(f"select * from {rows} comity_rows")
@@ -139,7 +139,7 @@ class Spark(Engine):
         """A name for a data frame, until the transaction ends."""
         frame.createTempView(name := new_name())
         # `DROP VIEW` would also take the project's own frame out of Spark's cache.
-        self._later(_drop_view, self.connection, name)
+        self._release_at_end(_drop_view, self.connection, name)
         return name
 
     def checkpoint(self, query: str, *, eager: bool) -> Any:
@@ -150,7 +150,7 @@ class Spark(Engine):
     def temporary(self, query: str) -> str:
         # The first job that reads it fills it.
         frame = self.checkpoint(query, eager=False)
-        self._later(free, frame)
+        self._release_at_end(free, frame)
         return self.view(frame)
 
     def drop_temporaries(self) -> None:
@@ -223,7 +223,7 @@ class Spark(Engine):
         # The optimizer must not call it before a filter, with rows that are left out.
         udf = importlib.import_module("pyspark.sql.functions").pandas_udf(call, "string").asNondeterministic()
         self.connection.udf.register(name, udf)
-        self._later(self.run, f"drop temporary function if exists {name}")
+        self._release_at_end(self.run, f"drop temporary function if exists {name}")
         return Computed(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
 
     def is_pseudonym(self, text: str) -> str:
@@ -319,7 +319,7 @@ class Spark(Engine):
             )
             return
         listed = ", ".join(f"{self.quote(col)} {kind}" for col, kind in self.columns(f"({query})").items())
-        staging, confirm = self._staging(name, f"({listed}) using {provider}")
+        staging, confirm = self._acquire_staging(name, f"({listed}) using {provider}")
         self.run(f"insert into {staging} {query}")
 
         def commit() -> None:
@@ -333,7 +333,7 @@ class Spark(Engine):
                     "the catalogue renames no tables, so Comity cannot create one in one step."
                     f" Run this first: create table {table} ({listed}) using {provider}"
                 ) from None
-            _quiet(
+            _ignoring_errors(
                 self.run,
                 f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",
             )
@@ -355,7 +355,7 @@ class Spark(Engine):
                 lambda: self.frame(rows).writeTo(table).overwrite(replaced),
             )
             return
-        staging, confirm = self._staging(name, f"like {table}", moves=True)
+        staging, confirm = self._acquire_staging(name, f"like {table}", moves=True)
         self.run(f"refresh table {table}")
         others = f" union all select {listed} from {table} where ({where}) is not true" if where else ""
         self.run(f"insert into {staging} select {listed} from {staged} comity_rows{others}")
@@ -368,7 +368,9 @@ class Spark(Engine):
 
         self._pending[self._lower(name)] = staging, commit
 
-    def _staging(self, name: Name, form: str, *, moves: bool = False) -> tuple[str, Callable[[], None]]:
+    def _acquire_staging(
+        self, name: Name, form: str, *, moves: bool = False
+    ) -> tuple[str, Callable[[], None]]:
         """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
         hashed, writer = hashlib.sha256(self.folded(name[-1]).encode()).hexdigest()[:16], new_name()
         staging = self.named((*name[:-1], f"comity_staging_{hashed}"))
@@ -387,7 +389,7 @@ class Spark(Engine):
             except Exception:
                 if not self._properties(staging):
                     raise
-        self._later(self._drop_staging, name, staging, writer)
+        self._release_at_end(self._drop_staging, name, staging, writer)
         if moves:
             folder = f"{self._about(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
             self.run(f"alter table {staging} set location {self.literal(folder)}")
@@ -395,7 +397,9 @@ class Spark(Engine):
 
         def give_signs() -> None:
             while not ended.wait(LEASE_SECONDS / 6):
-                _quiet(self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')")
+                _ignoring_errors(
+                    self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')"
+                )
 
         def confirm() -> None:
             ended.set()
@@ -406,8 +410,8 @@ class Spark(Engine):
                 )
 
         (signs := threading.Thread(target=give_signs, daemon=True)).start()
-        self._later(signs.join)
-        self._later(ended.set)
+        self._release_at_end(signs.join)
+        self._release_at_end(ended.set)
         return staging, confirm
 
     def _properties(self, table: str) -> dict[str, str]:
@@ -439,7 +443,7 @@ def _parsed(texts: Any, kind: Any) -> Any:
     return (values.cast(pa.int64()) if getattr(kind, "tz", None) else values).cast(kind)
 
 
-def _quiet(function: Callable[..., object], *arguments: object) -> None:
+def _ignoring_errors(function: Callable[..., object], *arguments: object) -> None:
     with suppress(Exception):
         function(*arguments)
 

@@ -281,7 +281,7 @@ class AssetFolder:
             known = sorted(kept_versions(path), reverse=True)
             # Several versions can have the same bytes: prefer one that was not rolled back.
             for version in sorted(known, key=is_rolled_back):
-                file, sidecar = _readable(version), _sidecar_at(version)
+                file, sidecar = _read_or_none(version), _sidecar_at(version)
                 if file is None or sidecar is None or file.digest != digest:
                     continue
                 self._keep_current(path)
@@ -340,7 +340,7 @@ class AssetFolder:
                 staged = _generation_at(beside)
                 current = _generation_at(path)
                 if staged is not None and current is not None and current.follows(staged):
-                    self._keep_before(path, beside, staged.number)
+                    self._keep_as_earlier(path, beside, staged.number)
                     continue
                 if staged is None or current != staged:
                     # Otherwise the same version is in place, and somebody may have changed its bytes since.
@@ -378,7 +378,7 @@ class AssetFolder:
             return
         known = kept_versions(path)
         standing = [version for version in known if not is_rolled_back(version)]
-        if any(_is_same(path, version) for version in (*known[-1:], *standing[-1:])):
+        if any(_has_same_sidecar(path, version) for version in (*known[-1:], *standing[-1:])):
             # It is kept already: it was put back, or a process ended between keeping it and replacing it.
             return
         last = int(known[-1].name.rpartition(".")[2], 16) if known else 0
@@ -387,7 +387,7 @@ class AssetFolder:
         self._link(sidecar, sidecar_of(kept))
         self._link(path, kept)
 
-    def _keep_before(self, path: Path, beside: Path, number: int) -> None:
+    def _keep_as_earlier(self, path: Path, beside: Path, number: int) -> None:
         """Keep a version that arrives when a later version is already in place."""
         kept = self._kept_path(path, number)
         if self.versions and not kept.exists():
@@ -497,13 +497,13 @@ def _generation_at(path: Path) -> Generation | None:
     return generation_of(_sidecar_at(path) or b"")
 
 
-def _is_same(path: Path, kept: Path) -> bool:
+def _has_same_sidecar(path: Path, kept: Path) -> bool:
     """Whether both files have a sidecar, and it is the same."""
     sidecar = _sidecar_at(path)
     return sidecar is not None and sidecar == _sidecar_at(kept)
 
 
-def _readable(path: Path) -> VersionFile | None:
+def _read_or_none(path: Path) -> VersionFile | None:
     """Read a file. Returns None if it cannot be read, as if it did not exist."""
     try:
         return read_own(path)
@@ -528,7 +528,7 @@ def _sidecar_at(path: Path) -> bytes | None:
 def _has_same_bytes(path: Path, file: VersionFile) -> bool:
     if isinstance(file, ReadFile) and sealed_at(path) is None:
         return holds(path, file.data)
-    there = _readable(path)
+    there = _read_or_none(path)
     return there is not None and there.digest == file.digest
 
 
@@ -544,7 +544,7 @@ def results_folder(path: Path) -> Path:
 
 def version_with(path: Path, digest: str) -> VersionFile | None:
     """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
-    files = map(_readable, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
+    files = map(_read_or_none, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
     return next((file for file in files if file is not None and file.digest == digest), None)
 
 

@@ -74,7 +74,7 @@ class SealedFile:
         )
         plain = decrypted(self.path, parts, key, heading, self.size)
         if (plain.digest, plain.size) != (self.digest, self.size):
-            raise _changed(self.path)
+            raise _damaged_error(self.path)
         return plain
 
 
@@ -92,7 +92,7 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
         hashing.write(data[:room])
         salt.extend(data[room:])
         if len(salt) > CONTENT_SALT_BYTES:
-            raise _changed(path)
+            raise _damaged_error(path)
 
     try:
         decryptor = ciphers().Cobblestone256Decryptor(key, context)
@@ -101,11 +101,11 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
                 take(decryptor.update(part))
             take(decryptor.finalize())
     except (InvalidTag, ValueError):
-        raise _changed(path) from None
+        raise _damaged_error(path) from None
     except OSError as exc:
         raise FileError(f"{path} cannot be read: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
-        raise _changed(path)
+        raise _damaged_error(path)
     return under_salt(ReadFile(path, plain.getvalue(), hashing.digest), bytes(salt))
 
 
@@ -113,7 +113,7 @@ VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
 """The file of a version, as it was found."""
 
 
-def _changed(path: Path) -> FileError:
+def _damaged_error(path: Path) -> FileError:
     return FileError(
         f"{path} is sealed, and was cut or changed. Restore the file, or materialize the asset again"
     )
@@ -152,10 +152,10 @@ def sealed_in(path: Path, source: OpenFile | bytes) -> SealedFile | None:
     try:
         heading = heading_in(first)
     except DecodeError:
-        raise _changed(path) from None
+        raise _damaged_error(path) from None
     digest, size = ENDING.unpack(_part(source, length - ENDING.size, ENDING.size))
     if size > length:
-        raise _changed(path)
+        raise _damaged_error(path)
     return SealedFile(path, source, heading, digest.hex(), size)
 
 

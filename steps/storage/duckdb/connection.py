@@ -110,7 +110,7 @@ def translated(path: Path) -> Generator[None]:
     try:
         yield
     except require_duckdb().Error as exc:
-        raise FileError(f"{path}: {_words(exc)}") from None
+        raise FileError(f"{path}: {_message_without_values(exc)}") from None
 
 
 def catalog_of(path: Path) -> str:
@@ -216,7 +216,7 @@ def _turn(path: Path, busy_max_s: float) -> Generator[None]:
         turn.release()
 
 
-def _words(exc: Exception) -> str:
+def _message_without_values(exc: Exception) -> str:
     """DuckDB's error message in one line, without text that may hold values."""
     kind = type(exc).__name__
     if _DISK_FULL in str(exc):

@@ -188,7 +188,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     @contextmanager
     def together(self) -> Generator[DuckDBStorage]:
-        with self._changed() as change:
+        with self._transaction() as change:
             yield replace(self, change=change)
 
     def require_place(self, *slots: Slot) -> None:
@@ -273,7 +273,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         if prepared.beyond is not None:
             return StagedTable(slot, "", _digest_of(prepared.table), prepared.beyond)
         now_ms = _now_ms()
-        with self._changed() as change:
+        with self._transaction() as change:
             if slot.path not in change.placed:
                 duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, exist=True)
                 change.placed.add(slot.path)
@@ -304,7 +304,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, 0, [])
 
     def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
-        with self._changed() as change:
+        with self._transaction() as change:
             is_there = self._put_in_place(change, slot, staged.name, sidecar)
             duckdb_versions.take_away(change.connection, staged.name)
         if not is_there:
@@ -317,7 +317,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def finish(self, slot: Slot, staged: StoredVersion[KeptTable], sidecar: bytes) -> None:
         name = staged.content.version.name
-        with self._changed() as change:
+        with self._transaction() as change:
             self._put_in_place(change, slot, name, sidecar)
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
 
@@ -351,7 +351,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 if version.digest != digest or not version.sidecar:
                     continue
                 # A version whose table was dropped or changed since cannot be put back.
-                kept = self._readable(connection, version)
+                kept = self._read_or_none(connection, version)
                 if kept is None or kept.digest.digest != digest:
                     continue
                 if version is not _current_among(versions):
@@ -365,13 +365,13 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def _sweep(self, slot: Slot, name: str) -> None:
         """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
-        with self._changed() as change:
+        with self._transaction() as change:
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
 
     def discard(self, staged: StagedTable) -> None:
         if staged.beyond is not None:
             return
-        with self._changed() as change:
+        with self._transaction() as change:
             duckdb_versions.take_away(change.connection, staged.name)
 
     def leave(self, staged: StagedTable) -> None:
@@ -433,13 +433,13 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
                 staged = _only_staged(_versions(connection, slot))
                 left = staged[-NEXT_MAX:] if left is None else [entry for entry in left if entry in staged]
                 while left and size < TOGETHER_BYTES:
-                    kept = self._readable(connection, left.pop(0))
+                    kept = self._read_or_none(connection, left.pop(0))
                     if kept is not None:
                         tables.append(kept)
                         size += kept.digest.size
             yield from map(self._stored_version, tables)
 
-    def _readable(self, connection: Connection, version: Version) -> KeptTable | None:
+    def _read_or_none(self, connection: Connection, version: Version) -> KeptTable | None:
         try:
             with translated(self.path):
                 return _read_version(connection, version, None)
@@ -462,7 +462,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return opened(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
 
     @contextmanager
-    def _changed(self) -> Generator[_Change]:
+    def _transaction(self) -> Generator[_Change]:
         """Open a transaction for one change, or use the transaction of `together`."""
         if self.change is not None:
             yield self.change

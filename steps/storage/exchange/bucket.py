@@ -76,7 +76,7 @@ class BucketExchange:
         # A writer that may not read has still got an answer.
         with self._translated(f"{self.where(name)} cannot be written"), contextlib.suppress(PermissionError):
             files, root = self._opened()
-            _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
+            _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
         digest = digest_in(sidecar)
@@ -90,7 +90,7 @@ class BucketExchange:
             old: set[str] = set()
             # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
             with contextlib.suppress(Exception):
-                before = digest_in(_fetched(files, pointer) or b"")
+                before = digest_in(_fetch_sidecar(files, pointer) or b"")
                 old = {path.rpartition("/")[2] for path, _ in _listed(files, folder)} - {before, digest}
             _upload(files, f"{folder}/{digest}", data)
             files.pipe_file(pointer, sidecar)
@@ -165,7 +165,7 @@ class BucketExchange:
     def sidecar(self, name: str) -> bytes | None:
         with self._translated(f"{self.where(name)} cannot be read"):
             files, root = self._opened()
-            return _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
+            return _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def read(self, name: str, bytes_max: int) -> tuple[ReadFile | SealedFile, bytes] | None:
         where = self.where(name)
@@ -318,7 +318,7 @@ def _received(files: Any, path: str, where: str, bytes_max: int) -> bytes:
     return data.getvalue()
 
 
-def _fetched(files: Any, path: str) -> bytes | None:
+def _fetch_sidecar(files: Any, path: str) -> bytes | None:
     """A small object; None if it does not exist."""
     try:
         return bytes(files.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))

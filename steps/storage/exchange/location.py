@@ -154,7 +154,7 @@ class FolderExchange:
 
     def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
         place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
-        coming = _coming(path, digest) if digest is not None else None
+        coming = _next_sidecar_path(path, digest) if digest is not None else None
         if coming is not None:
             place.write(coming, sidecar)
         place.write(path, data)
@@ -177,7 +177,9 @@ class FolderExchange:
         beside = self.sidecar(name) or b""
         if digest_in(beside) not in (None, _salted(file, beside).digest):
             fitting = (
-                new for new in _all_coming(path, file.digest) if digest_in(new) == _salted(file, new).digest
+                new
+                for new in _next_sidecars(path, file.digest)
+                if digest_in(new) == _salted(file, new).digest
             )
             beside = next(fitting, beside)
         return _salted(file, beside), beside
@@ -186,12 +188,12 @@ class FolderExchange:
         return copies_among(self._files(), self.address)
 
     def _files(self) -> Iterator[str]:
-        for folder, folders, files in os.walk(self.root, onerror=self._unlisted):
+        for folder, folders, files in os.walk(self.root, onerror=self._on_listing_error):
             folders[:] = sorted(name for name in folders if not name.startswith("."))
             for name in (*sorted(files), ""):
                 yield f"{Path(folder).relative_to(self.root).as_posix()}/{name}".removeprefix("./")
 
-    def _unlisted(self, exc: OSError) -> None:
+    def _on_listing_error(self, exc: OSError) -> None:
         """Raise an error, unless a partner's folder is closed, or does not exist yet or any more."""
         if isinstance(exc, PermissionError) and exc.filename != str(self.root):
             log.warning("%s cannot be listed, and is left out: %s", exc.filename, exc.strerror)
@@ -216,14 +218,14 @@ def _salted(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFil
     return under_salt(file, salt_in(sidecar)) if isinstance(file, ReadFile) else file
 
 
-def _all_coming(path: Path, digest: str) -> Iterator[bytes]:
+def _next_sidecars(path: Path, digest: str) -> Iterator[bytes]:
     """The sidecars of copies that are being replaced. The bytes do not tell the name of a salted one."""
-    first = _coming(path, digest)
+    first = _next_sidecar_path(path, digest)
     for candidate in (first, *islice(first.parent.glob(f"*{SIDECAR_ENDING}"), NEXT_MAX)):
         if (coming := read_file(candidate, SIDECAR_BYTES_MAX)) is not None:
             yield coming.data
 
 
-def _coming(path: Path, digest: str) -> Path:
+def _next_sidecar_path(path: Path, digest: str) -> Path:
     """The sidecar of a copy that is being replaced, under the digest of the new bytes."""
     return path.parent / NEXT_FOLDER / f"{digest}{SIDECAR_ENDING}"

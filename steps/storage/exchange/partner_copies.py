@@ -143,7 +143,9 @@ class PartnerCopies:
                 if content is None:
                     continue
                 self._require_reachable(client, actuation, member)
-                beside, lacking = self._released(client, actuation, member, sealed=is_sealed, old=old)
+                beside, lacking = self._ask_and_keep_results(
+                    client, actuation, member, sealed=is_sealed, old=old
+                )
                 refused += lacking
                 if not lacking:
                     wildcard = wildcard or self._tell_published(client, actuation, exchange)
@@ -182,7 +184,7 @@ class PartnerCopies:
                     lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
                     if file is not None:
                         self._require_reachable(client, actuation, member)
-                        sidecar, lacking = self._released(
+                        sidecar, lacking = self._ask_and_keep_results(
                             client, actuation, member, sealed=isinstance(file, SealedFile)
                         )
                         if not lacking:
@@ -194,10 +196,10 @@ class PartnerCopies:
                 refused += lacking
         if self._result_digests() != set(kept.digests):
             # The list may be older than a version that a step has just kept, so the node is asked again.
-            self._released(client, kept.version, next(iter(self.shared.locations)), copying=False)
+            self._ask_and_keep_results(client, kept.version, next(iter(self.shared.locations)), copying=False)
         return copied, refused
 
-    def _released(
+    def _ask_and_keep_results(
         self,
         client: NodeClient,
         actuation: str,
@@ -247,15 +249,15 @@ class PartnerCopies:
             self.shared.locations[member].require_reachable(self.name)
         except FileError as exc:
             if _ask_release(client, ReleaseForm(actuation, member)).allowed:
-                raise self._failed(exc) from exc
+                raise self._note_failure(exc) from exc
 
     def _write(self, exchange: Exchange, content: bytes | WriteContent, sidecar: bytes) -> None:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
-            raise self._failed(exc) from exc
+            raise self._note_failure(exc) from exc
 
-    def _failed(self, error: FileError) -> CopyFailedError:
+    def _note_failure(self, error: FileError) -> CopyFailedError:
         self.note_due()
         return CopyFailedError(f"{error}; the next run that writes or reads it tries again")
 

@@ -82,7 +82,7 @@ class Sealer:
         for number, name in enumerate(names):
             on_progress("sealing", number, len(names))
             with _noting_problems(self.done):
-                self._copy(bucket, name) if bucket else self._seal_slot(Path(name))
+                self._seal_bucket_copy(bucket, name) if bucket else self._seal_slot(Path(name))
         if bucket is None and self.done.changed + self.done.already:
             with _noting_problems(self.done):
                 _require_no_values(Path(where))
@@ -109,9 +109,9 @@ class Sealer:
             results = results_folder(path).glob("[0-9a-f]" * 64)
             for file in (path, *kept_versions(path), *results, *unfinished(path)):
                 with _noting_problems(self.done):
-                    self._file(file, actuation, recorded if file == path else None)
+                    self._seal_file(file, actuation, recorded if file == path else None)
 
-    def _file(self, path: Path, actuation: Actuation, recorded: Actuation | None) -> None:
+    def _seal_file(self, path: Path, actuation: Actuation, recorded: Actuation | None) -> None:
         if sealed_at(path) is not None:
             self.done.already += 1
         elif os.path.lexists(path):
@@ -128,7 +128,7 @@ class Sealer:
         # The salt is removed only now, when the ciphertext has it.
         AssetFolder(path.parent, shared=False).keep_salt(path, b"")
 
-    def _copy(self, bucket: BucketExchange, name: str) -> None:
+    def _seal_bucket_copy(self, bucket: BucketExchange, name: str) -> None:
         actuation = self._to_seal(bucket.where(name), [bucket.sidecar(name) or b""], is_clear=False)
         file, sidecar = (bucket.read(name, FILE_BYTES_MAX) if actuation is not None else None) or (None, b"")
         if isinstance(file, SealedFile):

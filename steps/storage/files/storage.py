@@ -249,13 +249,15 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
                 whole = replace(whole, data=uniform_csv(whole.data, written))
             if permitted is not None and (withholds(permitted) or (self.narrows and permitted.columns)):
-                return self._held(whole, large, permitted)
+                return self._within_permit(whole, large, permitted)
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
             return replace(whole, beyond=exc)
         return whole
 
-    def _held(self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput) -> PreparedFile:
+    def _within_permit(
+        self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput
+    ) -> PreparedFile:
         """A written file as it is, if it is within its permit; otherwise its permitted part.
 
         Raises:
@@ -415,14 +417,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def finish(self, slot: Slot, staged: StoredVersion[FormattedFile], sidecar: bytes) -> None:
         sidecar = with_salt(sidecar, staged.content.file.salt)
-        if self._only_equals(slot, staged.content.file, sidecar):
+        if self._is_unrecorded_duplicate(slot, staged.content.file, sidecar):
             self.sweep(slot, staged)
         elif staged.content.is_left:
             self.place.promote(self.path(slot), staged.content.file.path, sidecar)
         else:
             self.place.promote_copy(self.path(slot), staged.content.file, sidecar)
 
-    def _only_equals(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
+    def _is_unrecorded_duplicate(self, slot: Slot, file: VersionFile, sidecar: bytes) -> bool:
         """Whether a staged file has the plaintext of the version in place, under a seal that no record names."""
         record, seal = actuation_in(sidecar), file.heading.seal if isinstance(file, SealedFile) else None
         if record is None or seal == record[1].seal:
