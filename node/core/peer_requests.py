@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from comity.attestation.machines.records_for_ask import certificate_records, has_approval_set_aside
+from comity.attestation.machines.records_for_ask import has_approval_set_aside
 from comity.attestation.machines.releasing import back_to_copy, copy_record_id, has_results, words_on_waiting
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
@@ -83,7 +84,7 @@ def answer_peer(
     """
     try:
         request = decode_request(payload)
-        if isinstance(request, FeedFrame):
+        if isinstance(request, FeedFrame) and request.lost is None:
             core.node_versions[peer] = request.version
         if only_feed and (not isinstance(request, FeedFrame) or request.lost is not None):
             return encode_frame(ProblemFrame(code="certificate_ended"))

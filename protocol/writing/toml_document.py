@@ -291,7 +291,7 @@ def decode_text(data: bytes, source: str) -> str:
         # Some editors of Windows begin every UTF-8 file with a byte order mark.
         return data.removeprefix(_BYTE_ORDER_MARK).decode()
     except UnicodeDecodeError as exc:
-        line = data.count(b"\n", 0, exc.start) + 1
+        line = exc.object.count(b"\n", 0, exc.start) + 1
         raise ConfigError(f"{source}:{line}: not UTF-8 text: save the file as UTF-8") from exc
 
 

@@ -84,6 +84,7 @@ def test_a_text_with_any_typing_error_is_read_or_named(at: int, typed: str) -> N
     ("data", "said"),
     [
         ("a = 1\nb = 'é'".encode("latin-1"), "a.toml:2: not UTF-8 text: save the file as UTF-8"),
+        (b"\xef\xbb\xbfa = 1\n\xe9", "a.toml:2: not UTF-8 text: save the file as UTF-8"),
         ("a = 1".encode("utf-16"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),
         ("a = 1".encode("utf-16-le"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),
         ("a = 1".encode("utf-32-be"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),

@@ -311,7 +311,10 @@ _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     ),
     "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
     "member": lambda m: f"writes {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
-    "purpose": lambda p: f"columns {', '.join(map(named, p['columns'])) or '-'}",
+    "purpose": lambda p: (
+        f"columns {', '.join(map(named, p['columns'])) or '-'}"
+        + (f"; ways {', '.join(map(named, p['ways']))}" if p["ways"] else "")
+    ),
     "recognition": _recognition,
     "releases": lambda value: (
         "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)

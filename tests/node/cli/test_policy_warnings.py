@@ -10,6 +10,8 @@ import trio
 
 import houses
 from api_calls import solo, step, submit
+from comity.node.cli.membership.coalition_words import say_changes
+from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
 from comity.node.client.governance_forms import DecisionTrialAnswer, OutdatedAsset
 from comity.node.coalition.governance_files import read_policy
@@ -287,3 +289,10 @@ def test_a_draft_warns_of_newly_shared_assets(place: Path, monkeypatch: pytest.M
     comity("policy", "template", place / "new")
     words = ("policy", "publish", place / "new/policy.toml", "--home", home.path)
     assert "Shared." in comity(*words, "--out", place / "next.toml").output
+
+
+def test_a_signer_sees_the_changed_ways_of_a_purpose(capsys) -> None:
+    before, after = ({"columns": [], "ways": [way]} for way in ("dry_run", "staged"))
+    change = {"what": "purpose", "name": "study", "change": "changed", "before": before, "after": after}
+    say_changes(Console(), [change], 0)
+    assert "- columns -; ways dry_run\n      + columns -; ways staged" in capsys.readouterr().out

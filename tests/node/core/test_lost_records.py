@@ -205,6 +205,7 @@ def test_earlier_releases_are_asked_for_pages_alone() -> None:
     assert isinstance(decode_answer(answer_peer(south, encode_frame(FeedFrame()), PEER)), PageFrame)
     assert lost_to_ask_for(south, PEER) is None
     answer_peer(south, feed_request(north, "south"), PEER)
+    answer_peer(south, encode_frame(FeedFrame(lost=Lost(at=1))), PEER)
     assert lost_to_ask_for(south, PEER) is not None
     (shown,) = (each for each in status(south, frozenset(), (), {})["members"] if each["member"] == NORTH)
     assert shown["versions"] == [__version__]
