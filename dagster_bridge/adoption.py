@@ -25,7 +25,7 @@ from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.lake_tables import InLake
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
-from comity.dagster_bridge.projects.program import definitions_in
+from comity.dagster_bridge.projects.loading import definitions_in
 from comity.dagster_bridge.projects.selection import ProjectError, selections_of
 from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
 from comity.node.client.forms import ColumnNoteForm, StepOutcome

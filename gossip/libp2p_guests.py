@@ -23,6 +23,7 @@ from libp2p.io.utils import read_exactly
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.security.noise.io import MAX_PLAINTEXT_LENGTH
 
+from comity.gossip.addresses import parse_address
 from comity.gossip.framing import LENGTH_BYTES
 from comity.gossip.guests import Ask, GuestHandler, VisitError
 from comity.gossip.http_proxy import Connect, ProxyError
@@ -42,7 +43,7 @@ from comity.gossip.libp2p_host import (
 )
 from comity.gossip.libp2p_relay import Circuit, direct, open_stream
 from comity.gossip.streams import HANDLER_S_MAX
-from comity.gossip.transport import TRANSPORT_KEY_BYTES, Fault, parse_address
+from comity.gossip.transport import TRANSPORT_KEY_BYTES, Fault
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
 

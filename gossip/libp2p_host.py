@@ -51,9 +51,10 @@ from libp2p.transport.tcp.tcp import TCP, TCPListener
 from libp2p.transport.upgrader import TransportUpgrader
 from multiaddr import Multiaddr  # pyright: ignore[reportMissingTypeStubs]  it has types, and does not say so
 
+from comity.gossip.addresses import parse_address
 from comity.gossip.handshake_rates import HandshakeGate
 from comity.gossip.http_proxy import Connect, ProxyError
-from comity.gossip.transport import PEERS_MAX, parse_address
+from comity.gossip.transport import PEERS_MAX
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 
 Security: TypeAlias = Literal["noise", "tls"]

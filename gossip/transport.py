@@ -6,8 +6,6 @@ that a peer sends over it are verified elsewhere, by their own signatures.
 
 from __future__ import annotations
 
-import ipaddress
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -16,6 +14,7 @@ from typing import Final, Protocol, TypeAlias
 import msgspec
 import trio
 
+from comity.gossip.addresses import parse_address
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX
 from comity.protocol.writing.identifiers import SpiffeId
@@ -34,12 +33,6 @@ PEERS_MAX: Final = 256
 """Peers of one node: each holds a task, two streams and their buffers."""
 EVENTS_MAX: Final = 1_024
 """Events that a subscriber may leave unread: four changes of every peer."""
-
-_PORT_MAX: Final = 65_535
-_ADDRESS: Final = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]{1,253})/tcp/(0|[1-9][0-9]{0,4})")
-_HOST_NAME: Final = re.compile(
-    r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?(?:\.[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?)*"
-)
 
 
 class Reason(StrEnum):
@@ -236,29 +229,6 @@ class Presence:
                 # The subscriber is too slow, or gone. It would not notice a missing event, but it notices the end.
                 subscriber.close()
                 self._subscribers.remove(subscriber)
-
-
-def parse_address(address: str) -> tuple[str, str, int]:
-    """The kind of name (`ip4`, `ip6`, `dns`, `dns4`, `dns6`), the host and the port of a TCP multiaddress.
-
-    Raises:
-        ConfigError: the address has another form.
-    """
-    match = _ADDRESS.fullmatch(address)
-    if match is None or int(match[3]) > _PORT_MAX:
-        raise ConfigError(f"address {address!r} is not of the form /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT")
-    kind, host = match[1], match[2]
-    if kind.startswith("dns"):
-        valid = _HOST_NAME.fullmatch(host) is not None
-    else:
-        try:
-            # A scope ("%eth0") names an interface of one machine and means nothing to another.
-            valid = f"ip{ipaddress.ip_address(host).version}" == kind and "%" not in host
-        except ValueError:
-            valid = False
-    if not valid:
-        raise ConfigError(f"address {address!r}: {host!r} is not a host of kind {kind}")
-    return kind, host, int(match[3])
 
 
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:

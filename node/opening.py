@@ -24,16 +24,18 @@ from comity.node.coalition.covered_asset_notes import CoveredAssetsKeeper, reach
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
 from comity.node.core.coalitions import set_back
+from comity.node.core.control_records import controls
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.lost_records import MARGIN_S, lost_since
-from comity.node.core.own_log import OwnLog, controls
+from comity.node.core.own_log import OwnLog
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.private_files import write_file
 from comity.node.home.restore_note import follow_restores, read_restores, renew_command
-from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
+from comity.node.home.secret_files import read_bearer_token, read_secret
+from comity.node.home.tokens import read_tokens
 from comity.node.intents.work import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_set_back import is_set_back, note_set_back

@@ -13,8 +13,8 @@ from functools import partial
 
 from comity.node.clock import SystemClock
 from comity.node.coalition.covered_asset_notes import reach_of
+from comity.node.core.control_records import write_control
 from comity.node.core.core import CoalitionCore
-from comity.node.core.own_log import write_control
 from comity.node.home.home import Home
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_cannot_sign
 from comity.node.maintenance.pruning_plan import Plan, carry_out

@@ -11,8 +11,9 @@ from itertools import pairwise
 from comity.attestation.authority.epochs import commits_of
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.bodies.execution import Vote
+from comity.protocol.deciding.relied_records import with_dependencies
 from comity.protocol.errors import VerificationError
-from comity.protocol.exchange.bundle import Bundle, governing_bodies, with_dependencies
+from comity.protocol.exchange.bundle import Bundle, governing_bodies
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord
 

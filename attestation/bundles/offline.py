@@ -31,8 +31,9 @@ from comity.attestation.judgement.reporting_rights import links_above
 from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
+from comity.attestation.machines.cases import authority_ids
 from comity.attestation.machines.holdings import Holdings, require_rules
-from comity.attestation.machines.voter import authority_ids, vote_body
+from comity.attestation.machines.voter import vote_body
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import Slot, accused_by, slot_of
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
@@ -103,7 +104,10 @@ class Report:
 
 
 def verify_bundle(
-    data: bytes, roots: Roots, engines: Mapping[bytes, Edition], progress: OnProgress = lambda *_: None
+    data: bytes,
+    roots: Roots,
+    engines: Mapping[bytes, Edition],
+    progress: OnProgress = lambda _stage, _done, _total: None,
 ) -> Report:
     """Verify a bundle under trusted roots. It must hold exactly the records that its targets depend on.
 

@@ -17,7 +17,8 @@ import msgspec
 
 from comity.attestation.authority.findings import Finding, defer, refuse, short
 from comity.attestation.judgement.case import Case, Governance
-from comity.attestation.judgement.lineage import Input, Source, was_member
+from comity.attestation.judgement.lineage import Input
+from comity.attestation.judgement.owners import Source, was_member
 from comity.attestation.judgement.recognition import (
     Key,
     classes_behind,

@@ -21,7 +21,8 @@ from comity.attestation.authority.findings import Finding, refuse
 from comity.attestation.judgement.case import Case, CompiledPolicy, Governance
 from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.crossing import CrossingSource
-from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
+from comity.attestation.judgement.lineage import Input, Parent
+from comity.attestation.judgement.owners import Source, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
 from comity.protocol.bodies.governance import AssetRule

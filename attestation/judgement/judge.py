@@ -34,15 +34,17 @@ from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
     Parent,
+    read_input,
+    realm_problem,
+    with_obligations,
+)
+from comity.attestation.judgement.owners import (
     Source,
     live_owners,
     owner_policies,
     owners_after,
-    read_input,
-    realm_problem,
     slope_findings,
     transitions_for,
-    with_obligations,
 )
 from comity.attestation.judgement.passed_checks import checks_passed
 from comity.attestation.judgement.policy_facts import BundleRequest, bundle_outcomes

@@ -16,7 +16,7 @@ from typing import Final
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import BundleWorking, Case, CompiledPolicy, Fault
 from comity.attestation.judgement.inherited_classes import InheritedClasses
-from comity.attestation.judgement.lineage import Source
+from comity.attestation.judgement.owners import Source
 from comity.attestation.judgement.weighting import ONE
 from comity.attestation.policy.engine import (
     CodeFacts,

@@ -20,7 +20,8 @@ from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.recognised_coalitions import signer_of
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.records_for_ask import certificate_records, records_within
+from comity.attestation.machines.records_for_ask import records_within
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.attestation.machines.voucher_signing import VoucherChecker
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import Revocation

@@ -28,8 +28,8 @@ from comity.attestation.judgement.adverse import (
 )
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.reporting_rights import ReportingRights
+from comity.attestation.machines.cases import adverse_to
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.voter import adverse_to
 from comity.protocol.bodies.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation, Parameter

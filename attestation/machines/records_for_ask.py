@@ -14,16 +14,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.authority.credentials import links_from
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
 from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.machines.cases import adverse_to
 from comity.attestation.machines.held_vouchers import keys_needed, vouchers_for
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.voter import adverse_to
+from comity.attestation.machines.supporting_records import (
+    certificate_of,
+    chain_of,
+)
 from comity.protocol.bodies.execution import (
     Actuation,
     Ask,
@@ -34,7 +37,7 @@ from comity.protocol.bodies.execution import (
     Transition,
     Verification,
 )
-from comity.protocol.bodies.governance import Credential, Endorsement, OwnerPolicy, ReferenceValues
+from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.deciding.code_reviews import AUTHORED, authors_of, covers
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.relied_records import lineage_of
@@ -48,7 +51,7 @@ from comity.protocol.limits import (
 )
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
 
 NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
 """Adverse records that votes may name because of favourable records by others.
@@ -302,35 +305,6 @@ def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) 
     """Whether one of some records is an approval under a credential that this member has set aside."""
     credentials = (record.header.authority for record in records if record.header.outcome == "approved")
     return any(credential is not None and holdings.sets_aside(credential) for credential in credentials)
-
-
-def chain_of(credential: bytes | None, holdings: Holdings) -> list[VerifiedRecord[Credential]]:
-    """A credential and the credentials above it, up to the first one that is not held."""
-    return links_from(credential, holdings.get)
-
-
-def certificate_of(actuation_id: bytes, holdings: Holdings) -> list[AnyRecord]:
-    """An actuation and the records that check it. Records that are not held are left out."""
-    lineage, _ = lineage_of((actuation_id,), holdings.get)
-    return list(lineage.values()) if is_a(lineage.get(actuation_id), Actuation) else []
-
-
-def certificate_records(holdings: Holdings, actuation: bytes) -> list[SignedRecord]:
-    """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
-    records: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
-    for record in tuple(records.values()):
-        if record.authority is not None:
-            for authority in authorities(holdings, record.authority):
-                records[authority.id] = authority
-    return [records[i].record for i in sorted(records)]
-
-
-def authorities(holdings: Holdings, record_id: bytes) -> list[AnyRecord]:
-    """A node certificate, or a credential with the credentials above it. Empty if the record is not held."""
-    record = holdings.get(record_id)
-    if record is None:
-        return []
-    return [*chain_of(record_id, holdings)] if record.header.kind == "credential" else [record]
 
 
 def transitions_in(holdings: Holdings, intent: Intent) -> list[VerifiedRecord[Transition]]:

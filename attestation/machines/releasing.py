@@ -20,12 +20,12 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.lineage import transitions_for, was_member
+from comity.attestation.judgement.owners import transitions_for, was_member
 from comity.attestation.judgement.reviews import is_person
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import VersionRecord, out_of_date, taken_back, versions_before
 from comity.attestation.machines.pooling import approvals_under, offer_behind
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.releases import EVERYBODY, checks_versions, releasable
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition
 from comity.protocol.bodies.governance import Policy, Suspension

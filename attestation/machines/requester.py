@@ -34,6 +34,7 @@ from comity.attestation.judgement.tally import (
     left_to_wait_for,
     tally,
 )
+from comity.attestation.machines.cases import adverse_to, build_case
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.records_for_ask import (
     VOTES_WAIT_S,
@@ -52,7 +53,6 @@ from comity.attestation.machines.tracked_intent import (
     next_batch,
     pause_after,
 )
-from comity.attestation.machines.voter import adverse_to, build_case
 from comity.protocol.bodies.execution import Claim, Intent, Observation, Permit, Refusal, Vote
 from comity.protocol.bodies.outcome import Mode, union
 from comity.protocol.deciding.relied_records import lineage_of

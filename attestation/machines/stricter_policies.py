@@ -15,10 +15,10 @@ from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import AssumedNeeds, CompiledPolicy, Governance
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.inherited_classes import labels_of
-from comity.attestation.judgement.lineage import owner_policies
+from comity.attestation.judgement.owners import owner_policies
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import VersionRecord, is_as_strict
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.classed_obligations import with_copies
 from comity.attestation.policy.engine import (
     CodeFacts,

@@ -15,7 +15,6 @@ Laws:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -23,24 +22,21 @@ from typing import TypeAlias
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.judgement.adverse import authorities_of_inputs
-from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
+from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.reporting_rights import is_report, links_above
+from comity.attestation.machines.cases import build_case
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent, Vote
 from comity.protocol.bodies.outcome import Cause, Mode, Outcome, full_extent
 from comity.protocol.deciding.editions import BOUNDS
-from comity.protocol.deciding.relied_records import relied_on
-from comity.protocol.deciding.vouchers import Voucher
+from comity.protocol.deciding.relied_records import credentials_of, relied_on
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.bundle import credentials_of
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKED_IDS_MAX, START_MARGIN_S
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,63 +239,6 @@ class Voter:
             return (Decline(case.ask.id, "vote_large", str(exc)),)
         self._votes[intent.id, t] = (case.ask.id, record)
         return (StoreVote(intent.id, t, record), SendVote(case.ask.id, record))
-
-
-def build_case(
-    governance: Governance,
-    holdings: Holdings,
-    intent: VerifiedRecord[Intent],
-    ask: VerifiedRecord[Ask],
-    relied: dict[bytes, AnyRecord],
-) -> Case:
-    """An ask with the held records that may count against it: adverse or conflicting records, newer owner policies."""
-    authorities = authority_ids(intent, ask, relied, holdings.get)
-    voucher_epochs = (voucher.body.statement.epoch for voucher in only(Voucher, relied.values()))
-    concerned = {intent.id, ask.id, *relied, *authorities, *voucher_epochs}
-    candidates, links = adverse_to(concerned, holdings)
-    relied_links = links_above(relied.values(), holdings.get)
-    rivals = [*holdings.second_runs(intent, relied.values())]
-    for record in relied.values():
-        rivals += (*holdings.state.rivals(record), *holdings.slot_rivals(record))
-        if record.header.kind == "owner_policy":
-            rivals += holdings.state.successors(record)
-    candidates |= {rival.id: rival for rival in rivals}
-    authority_records = {authority: holdings.get(authority) for authority in authorities}
-    known = {authority: record for authority, record in authority_records.items() if record is not None}
-    return Case(
-        governance=governance,
-        intent=intent,
-        ask=ask,
-        relied=relied,
-        candidates=tuple(candidates[record_id] for record_id in sorted(candidates)),
-        known=known,
-        links={**links, **relied_links},
-    )
-
-
-def authority_ids(
-    intent: AnyRecord,
-    ask: AnyRecord,
-    relied: dict[bytes, AnyRecord],
-    find: Callable[[bytes], AnyRecord | None],
-) -> set[bytes]:
-    """The certificates and credentials over the keys of a case's records, and those behind its inputs."""
-    ids = {record.authority for record in (intent, ask, *relied.values()) if record.authority is not None}
-    return ids.union(*authorities_of_inputs(relied, find).values())
-
-
-def adverse_to(
-    concerned: Iterable[bytes], holdings: Holdings
-) -> tuple[dict[bytes, AnyRecord], dict[bytes, AnyRecord]]:
-    """The adverse records against some records, and the credentials above the authors of reports, both by id.
-
-    Revocations and suspensions of these reports and credentials are among the adverse records.
-    """
-    adverse = holdings.adverse_about(concerned)
-    links = links_above(adverse, holdings.get)
-    reports = (record.id for record in adverse if is_report(record))
-    revocations = (record for record in holdings.adverse_about({*reports, *links}) if not is_report(record))
-    return {record.id: record for record in (*adverse, *revocations)}, links
 
 
 def vote_body(case: Case, judgement: Judgement) -> Vote:

@@ -15,7 +15,8 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import Finding, defer, refuse, version_named
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import inherited, packed
-from comity.attestation.judgement.lineage import Certificates, Input, read_input, was_member
+from comity.attestation.judgement.lineage import Certificates, Input, read_input
+from comity.attestation.judgement.owners import was_member
 from comity.attestation.judgement.recognition import AcceptedVoucher, Key, classes_behind, covers, key_of
 from comity.attestation.machines.held_vouchers import standing_vouchers
 from comity.attestation.machines.holdings import Holdings

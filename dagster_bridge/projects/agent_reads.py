@@ -18,7 +18,7 @@ from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
-from comity.dagster_bridge.projects.program import definitions_in
+from comity.dagster_bridge.projects.loading import definitions_in
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.agent_queries.sources import WantedPartition, table_in

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.verification import verify
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.agent_forms import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

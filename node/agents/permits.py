@@ -17,8 +17,8 @@ from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.tracked_intent import TrackedIntent, decisive
 from comity.node.agents import tables as catalogue
+from comity.node.agents.call_queue import Calls
 from comity.node.agents.delegations import Agent
-from comity.node.agents.runners import Calls
 from comity.node.agents.tables import Table
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
 from comity.node.clearance.request import Remedy, Request, permits_of

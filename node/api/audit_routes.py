@@ -21,8 +21,8 @@ from comity.node.client.audit_forms import FETCH_S, FetchForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.protocol.bodies.execution import Intent
+from comity.protocol.deciding.relied_records import with_dependencies
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.exchange.bundle import with_dependencies
 from comity.protocol.exchange.frames import (
     Answer,
     AskVotesFrame,

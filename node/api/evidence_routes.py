@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from comity.node.api.challenge_requests import challenges_of, recent_challenges
 from comity.node.api.context import At, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
-from comity.node.api.step_requests import challenges_of, recent_challenges
 from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.crossings import together

@@ -34,7 +34,7 @@ from comity.node.coalition import proposing
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.core import CoalitionCore
 from comity.node.facts import record_lookup
-from comity.node.views import api_listings
+from comity.node.views import api_listings, intents_and_decisions
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
@@ -149,7 +149,7 @@ async def intents(at: In, chosen: SelectionParameter) -> Response:
 @routes.get("/intents/{intent}", answer_named("IntentDetails"))
 async def intent(at: In, intent: RecordId) -> Response:
     """One intent, with votes, causes and needs."""
-    shown = await at.service.call(views.intent, at.core, await at.held(id_of(intent)))
+    shown = await at.service.call(intents_and_decisions.intent, at.core, await at.held(id_of(intent)))
     shown["facts"] = await at.service.call(request_facts, at.core, id_of(intent))
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
@@ -163,7 +163,7 @@ async def decisions(at: In, chosen: SelectionParameter) -> Response:
 @routes.get("/decisions/{decision}", answer_named("DecisionDetails"))
 async def decision(at: In, decision: RecordId) -> Response:
     """One decision, or the newest decision on an intent."""
-    return await at.answer(views.decision, at.core, id_of(decision))
+    return await at.answer(intents_and_decisions.decision, at.core, id_of(decision))
 
 
 @routes.get("/workings/{named}", answer_named("DecisionWorkings"))
@@ -191,7 +191,7 @@ async def waiting(at: In, chosen: SelectionParameter) -> Response:
 @routes.get("/records/{record}", answer_named("RecordDetails"))
 async def record(at: In, record: RecordId) -> Response:
     """One record, decoded."""
-    return await at.answer(views.record, at.core, await at.held(id_of(record)))
+    return await at.answer(intents_and_decisions.record, at.core, await at.held(id_of(record)))
 
 
 @routes.get("/proposals", list_named("EpochProposal"))

@@ -10,33 +10,30 @@ from typing import Final
 
 import trio
 
-from comity.attestation.judgement.evidence import challengers_needed
+from comity.node.api.challenge_requests import recent_challenges
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.node_client import WAIT_S_MAX
 from comity.node.client.problems import Refused
-from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.automation_credentials import automation_of, usual_realm
-from comity.node.facts.evidence import is_challenged, rules_read_freshness
+from comity.node.facts.evidence import is_challenged
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.step_answers import UNSETTLED
 from comity.node.home.config import Config
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
+from comity.node.intents.drafting.input_hints import audit_mode_hint
 from comity.node.intents.runs.held_run_updates import withdraw_replaced
 from comity.node.intents.work import reads
 from comity.node.intents.work.sidecars import admit_sidecar
-from comity.protocol.bodies.execution import Challenge
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.frames import AskChallengeFrame, encode_frame
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.verified import VerifiedRecord
 
 HEAD_KNOWN_S: Final = 3.0
 """How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""
@@ -46,10 +43,6 @@ HEADS_AT_ONCE: Final = 8
 NAMES_LOOKED_AT_MAX: Final = 256
 """The number of partners' assets whose newest version is fetched before they are listed."""
 LOOK_EVERY_S: Final = 1.0
-NEEDED_S: Final = 3.0
-"""The longest wait for challenges on which a decision may depend."""
-WANTED_S: Final = 0.5
-"""The longest wait for challenges that no rule reads."""
 WITNESSES_FIRST_S: Final = 10.0
 """Seconds after a start in which steps wait for a first partner. It may know that the disk was set back."""
 CONNECTED_EVERY_S: Final = 0.05
@@ -110,7 +103,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     for coalition in service.all() if not form.intent else ():
         await fetch_heads(coalition, await service.call(_read_slots, coalition.core, form))
     answer = await service.call(reads.read, core, form)
-    hint = "" if answer.admitted else drafts.audit_mode_hint(core, asset_id(core, form.asset))
+    hint = "" if answer.admitted else audit_mode_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
         first = replace(first, message=f"{first.message or first.code}; {hint}")
@@ -241,45 +234,3 @@ def _is_final(answered: StepAnswer) -> bool:
 def defaults_of(core: CoalitionCore, config: Config) -> Defaults:
     """The values for fields that a step leaves empty."""
     return Defaults(purpose=config.purpose, credential=automation_of(core))
-
-
-async def challenges_of(
-    service: Service, frame: AskChallengeFrame, within_s: float = NEEDED_S
-) -> list[VerifiedRecord[Challenge]]:
-    """The challenges of f+1 other members, or of fewer if the time is over.
-
-    For a TPM all connected members are waited for, because a liar's secret does not unwrap.
-    """
-    core, challenges = service.core, list[VerifiedRecord[Challenge]]()
-    epoch = await service.call(lambda: core.holdings.epoch)
-    with trio.move_on_after(within_s):
-        async with trio.open_nursery() as nursery:
-
-            async def ask(member: str) -> None:
-                answer = await service.answer_of(member, encode_frame(frame))
-                if (taken := await service.call(taken_challenge, core, member, answer)) is not None:
-                    challenges.append(taken)
-                if len(challenges) >= challengers_needed(epoch) and not frame.certificate:
-                    nursery.cancel_scope.cancel()
-
-            for member in sorted(service.connected() & epoch.members.keys() - {core.identity.member}):
-                nursery.start_soon(service.unharmed, member, partial(ask, member))
-    return sorted(challenges, key=lambda challenge: challenge.id)
-
-
-async def recent_challenges(service: Service) -> list[bytes]:
-    """The ids of the challenges that steps share, after they were replaced if they are old or too few."""
-    core, recent = service.core, service.core.challenges
-
-    def wait_s() -> float:
-        if not is_challenged(core):
-            return 0.0
-        is_old = not 0 <= core.clock.now() - recent.asked_at < RENEW_S
-        if not is_old and len(recent.ids) >= challengers_needed(core.holdings.epoch):
-            return 0.0
-        return NEEDED_S if rules_read_freshness(core) else WANTED_S * is_old
-
-    if service.connected() and (within_s := await service.call(wait_s)):
-        challenges = await challenges_of(service, AskChallengeFrame(), within_s)
-        recent.ids, recent.asked_at = tuple(record.id for record in challenges), core.clock.now()
-    return list(recent.ids)

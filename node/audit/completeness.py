@@ -30,60 +30,17 @@ from comity.node.audit.log_files import (
 from comity.node.audit.log_verdict import Late, Log, Verdict
 from comity.node.audit.missing_rows import add_missing_rows
 from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.prunings import Prunings, controls_among
 from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
-from comity.node.audit.store_gaps import NAMED_MAX, Coverage
-from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
+from comity.node.audit.store_gaps import NAMED_MAX
+from comity.node.audit.timeline import Arrival, is_of_timeline, timeline_of
 from comity.node.audit.witnesses import confirm, read_witnesses
 from comity.node.store.history import Stored
-from comity.protocol.bodies.control_changes import number_in
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import ASK_PAST_S, LATE_S
 from comity.protocol.writing.identifiers import sha256
 from comity.protocol.writing.toml_values import date_of
-
-
-def controls_among(records: Iterable[Stored], past: PastGovernance) -> list[Stored]:
-    return [record for record in records if is_control(record, past)]
-
-
-class Prunings:
-    """The records that signed prunings may have removed.
-
-    Attributes:
-        before: the latest time that one of them states.
-        lacking: a finding, if a pruning counted more records of control before itself. Without that count, one of
-            them could be removed in the place of a pruned record.
-    """
-
-    def __init__(self, controls: Sequence[Stored]) -> None:
-        prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
-        upgrades = (number_in(control.body.parameters, "pruned") for control in controls)
-        self.before = max([0, *upgrades, *(number_in(pruning, "before") for pruning in prunings)])
-        counts = (number_in(control.body.parameters, "controls") - n for n, control in enumerate(controls))
-        gone = max([0, *counts])
-        finding = f"A signed pruning shows that records are missing which may be changes of control: {gone}."
-        self.lacking = finding if gone else ""
-        self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
-
-    def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
-        """Count a missing record, in the order of the log. Returns whether a pruning covers it.
-
-        Args:
-            is_named: whether a record that lies after all prunings is a finding here.
-        """
-        reaching = [pruning for pruning in self._left if place < pruning[0]]
-        if covering := next((pruning for pruning in reaching if pruning[1]), None):
-            covering[1] -= 1
-        elif reaching:
-            coverage.add(
-                f"More records are missing than prunings have removed. One of them is {record.hex()}."
-            )
-        elif is_named:
-            coverage.add(
-                f"Record {record.hex()}, number {place} of the log, is missing. No signed pruning covers it."
-            )
-        return covering is not None
 
 
 def derive_verdict(

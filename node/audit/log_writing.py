@@ -15,7 +15,6 @@ from comity.attestation.logs.notes import Note, parse_note
 from comity.attestation.logs.origins import SignedCheckpoint, signed_checkpoint
 from comity.attestation.logs.tree import subtrees_between
 from comity.attestation.logs.witness import TWO_HISTORIES
-from comity.node.audit.completeness import Prunings, controls_among
 from comity.node.audit.continuity import EarlierReport
 from comity.node.audit.log_files import (
     HEADERS,
@@ -32,6 +31,7 @@ from comity.node.audit.log_files import (
     roots_of,
 )
 from comity.node.audit.matters import LOOKED_BACK_S, intent_behind
+from comity.node.audit.prunings import Prunings, controls_among
 from comity.node.audit.sources import Sources
 from comity.node.audit.statement import Audit
 from comity.node.audit.store_gaps import check_own

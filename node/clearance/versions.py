@@ -15,8 +15,9 @@ from comity.node.facts.assets import governance_in, governs
 from comity.node.facts.lists import require_lists_of_version
 from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import must_be_sealed
+from comity.node.facts.stricter_rules import why_stricter
 from comity.node.facts.unconfirmed_restore import restore_refusal
-from comity.node.facts.versions import certificate_problems, why_stricter, with_twins
+from comity.node.facts.versions import certificate_problems, with_twins
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Intent
 

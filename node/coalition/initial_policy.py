@@ -20,8 +20,8 @@ import msgspec
 from comity.attestation.policy.lint import names_in_rules
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
-from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
+from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.node.home.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy

@@ -24,11 +24,11 @@ from comity.node.coalition.founding import (
     digests_of,
     epoch_of,
     governing_records,
-    require_readable,
     suites_of,
     write_epoch,
 )
 from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.coalition.policy_editions import require_readable
 from comity.node.home.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
 from comity.node.home.signing_devices import Device
 from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy

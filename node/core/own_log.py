@@ -7,7 +7,7 @@ Spec: docs/spec/logs.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -15,24 +15,21 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.logs.notes import Checkpoint, Note, Verifier, cosign, parse_note, sign_note
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, origin_of, signed_checkpoint
 from comity.attestation.logs.tree import consistency_proof
 from comity.attestation.logs.witness import AddCheckpoint
 from comity.node.client.problems import Refused
 from comity.node.clock import DAY_S, HOUR_S, Clock
+from comity.node.core.control_records import controls, write_control
 from comity.node.core.identity import Identity
 from comity.node.store.log_tree import LogTree
 from comity.node.store.notes import KeptCheckpoint, LogRow, Witnessed
 from comity.node.store.queries import Store
-from comity.protocol.bodies.control_changes import Control, control_subject
-from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.limits import COSIGNED_AHEAD_S, COSIGNED_WITHIN_S
-from comity.protocol.writing.envelope import SignedRecord
 
 log = structlog.get_logger("comity.node")
 
@@ -40,40 +37,6 @@ SIGN_EVERY_S: Final = 60
 """Seconds between two checkpoints, except for a report and a stop. Each costs every witness a write to its disk."""
 KEPT_FOR_RECORDS: Final = 64
 """New records for which a checkpoint of each hour stays. With fewer, one of each day stays."""
-
-
-def write_control(
-    store: Store, author: Author, now: int, claim: Control, parameters: Mapping[str, Parameter]
-) -> SignedRecord:
-    """Sign a change of control, and append it to the log. It is on disk when this returns."""
-    body = Observation(salt=NO_SALT, claim=claim, parameters=dict(parameters))
-    # The number tells equal statements of one second apart.
-    record = author.write(
-        "observation",
-        body,
-        now,
-        subject=(control_subject(claim),),
-        outcome="observed",
-        number=store.leaf_count(),
-    )
-    store.put([record], own=True, durable=True)
-    return record
-
-
-def controls(store: Store, claim: Control) -> list[Observation]:
-    """The changes of control of one claim that this node has signed, the oldest first."""
-    return [body for _, _, body in placed_controls(store, claim)]
-
-
-def placed_controls(store: Store, claim: Control) -> Iterator[tuple[int, int, Observation]]:
-    """As `controls`, each after its place in the store and its time."""
-    after = 0
-    while page := store.filed(control_subject(claim), after):
-        for record in page:
-            header, body = record.read_header(), record.read(Observation)
-            if header and header.key in store.node_keys and body and body.claim == claim:
-                yield record.place, header.at, body
-        after = page[-1].place
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,16 +10,8 @@ from comity.attestation.machines.nodes_in_force import (
     ended_certificates,
     former_certificates,
 )
-from comity.gossip.transport import (
-    ADDRESSES_MAX,
-    PEERS_MAX,
-    Fault,
-    Peer,
-    PeerFault,
-    PeerName,
-    Transport,
-    parse_address,
-)
+from comity.gossip.addresses import parse_address
+from comity.gossip.transport import ADDRESSES_MAX, PEERS_MAX, Fault, Peer, PeerFault, PeerName, Transport
 from comity.node.clock import Clock
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import NodeCertificate

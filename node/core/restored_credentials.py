@@ -19,7 +19,7 @@ import msgspec
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.judgement.reviews import is_statement
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.notes import CarriedOver
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension

@@ -15,7 +15,7 @@ from comity.attestation.authority.credentials import Chain, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.machines.tracked_intent import ENDED
 from comity.attestation.policy.engine import classes_above
 from comity.node.client.problems import Refused, id_in_form

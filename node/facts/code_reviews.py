@@ -22,12 +22,13 @@ from comity.attestation.judgement.reviews import (
     is_person,
     review_problem,
 )
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
-from comity.node.core.code_statements import Lists, files_in, lists_kept, statements_about, statements_for
+from comity.node.core.code_file_lists import Lists, files_in, lists_kept
+from comity.node.core.code_statements import statements_about, statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.approvers import author_of, classes_held
 from comity.node.facts.assets import named_here

@@ -13,7 +13,7 @@ from typing import Final
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.judgement.inherited_classes import EVERY, Label, naming, plain_keys, unpacked
-from comity.attestation.judgement.lineage import transitions_for
+from comity.attestation.judgement.owners import transitions_for
 from comity.node.client.column_forms import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import state_of, together

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.authority.findings import Finding
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.approvers import credentials_for

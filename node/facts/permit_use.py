@@ -13,9 +13,9 @@ from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.claims import PermittedItem
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import lacks_signature
+from comity.attestation.machines.cases import build_case
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.records_for_ask import has_approval_set_aside
-from comity.attestation.machines.voter import build_case
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import replaced

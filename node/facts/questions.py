@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.machines.pooling import QuestionRecord, offers_of, tables_in_force, why_ended
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import governance_in
 from comity.node.facts.results import VersionRecord, versions_in

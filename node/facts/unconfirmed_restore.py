@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore

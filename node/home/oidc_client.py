@@ -22,7 +22,7 @@ import msgspec
 from comity import __version__
 from comity.node.home.address import webhook_url
 from comity.node.home.config import GOOGLE, Config
-from comity.node.home.tokens import read_bearer_token
+from comity.node.home.secret_files import read_bearer_token
 from comity.node.host.outgoing_http import hang_up, route_to
 from comity.protocol.errors import ComityError, ConfigError
 

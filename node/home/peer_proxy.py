@@ -13,7 +13,7 @@ import trio
 
 from comity.gossip.http_proxy import Connect, ProxyError, direct_or_proxied, tunnel
 from comity.node.home.config import Config
-from comity.node.home.tokens import read_secret
+from comity.node.home.secret_files import read_secret
 from comity.node.host.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
 from comity.protocol.errors import ConfigError
 

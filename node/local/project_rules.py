@@ -17,14 +17,10 @@ from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import write_coalition
 from comity.node.coalition.founding import sign_draft
-from comity.node.coalition.governance_files import (
-    TAXONOMY_TEMPLATE,
-    NamedPolicy,
-    read_policies,
-    read_taxonomy,
-)
+from comity.node.coalition.governance_files import NamedPolicy, read_policies, read_taxonomy
 from comity.node.coalition.initial_policy import TAXONOMY_FILE
 from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.home.home import Home
 from comity.node.home.private_files import write_file
 from comity.node.maintenance.joining import join_coalition

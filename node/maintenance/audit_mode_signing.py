@@ -17,8 +17,8 @@ import structlog
 from comity.node.client.audit_mode_file import Observed, read_observed
 from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
+from comity.node.core.control_records import controls, placed_controls, write_control
 from comity.node.core.core import CoalitionCore
-from comity.node.core.own_log import controls, placed_controls, write_control
 from comity.node.facts.audit_mode_records import AuditMode, audit_modes
 from comity.node.home.home import Home, read_governed_file
 from comity.node.home.private_files import write_file

@@ -19,7 +19,8 @@ from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_key
 from comity.node.home.oidc_client import Provider, ProviderError
 from comity.node.home.private_files import read_toml
-from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
+from comity.node.home.secret_files import read_bearer_token, read_secret
+from comity.node.home.tokens import read_tokens
 from comity.node.home.worker_certificates import hosts_in, load_into, server_certificate, trusted_by_workers
 from comity.node.signing.known_names import names_of_file
 from comity.protocol.errors import ConfigError

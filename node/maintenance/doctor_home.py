@@ -33,7 +33,8 @@ from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.private_files import read_file
 from comity.node.home.remembered_devices import is_confirmed, remembered
 from comity.node.home.sealing_secrets import files_for_backup, sealing_secret
-from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
+from comity.node.home.secret_files import read_bearer_token, read_secret
+from comity.node.home.tokens import read_tokens
 from comity.node.home.wildcard_copies import Note
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.key_renewal import has_dropped_key

@@ -33,8 +33,8 @@ from comity.node.store.rows import log_of
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.execution import Actuation, LaunchTicket, Observation
 from comity.protocol.deciding.code_reviews import OUTCOMES
+from comity.protocol.deciding.relied_records import closure
 from comity.protocol.errors import ConfigError
-from comity.protocol.exchange.bundle import closure
 from comity.protocol.writing.body_decoding import DecodedRecord, decoded
 from comity.protocol.writing.encoding import Form
 from comity.protocol.writing.envelope import SignedRecord

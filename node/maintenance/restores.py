@@ -15,7 +15,7 @@ import msgspec
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.cards import read_card

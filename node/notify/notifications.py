@@ -22,8 +22,8 @@ from comity.node.facts.intent_status import is_open, standing_of
 from comity.node.home.config import Config
 from comity.node.notify.change_polling import Watch
 from comity.node.notify.webhook import Webhook
-from comity.node.views import node_state as views
-from comity.node.views import waiting_list
+from comity.node.views import intents_and_decisions, waiting_list
+from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.protocol.bodies.execution import Actuation, Intent
 
@@ -85,7 +85,7 @@ def situation(
     for row in core.store.intents(status={"refused"}, limit=REFUSED_MAX):
         record = core.holdings.get(row.intent, Intent)
         if record is not None:
-            refused[row.intent.hex()] = views.intent_row(core, record)
+            refused[row.intent.hex()] = intent_row(core, record)
     settled: dict[str, Json] = {}
     approved: set[str] = set()
     for name in known:
@@ -95,7 +95,7 @@ def situation(
         if record is None:
             continue
         if standing_of(core, record) in _SETTLED:
-            settled[name] = views.intent_row(core, record)
+            settled[name] = intent_row(core, record)
         elif name not in waiting and is_open(core, record) and waiting_list.classes_approved(core, record):
             approved.add(name)
     wrong_now = {f"{entry.actuation.hex()} {entry.state}": entry.actuation for entry in own_wrong(core)}
@@ -118,12 +118,16 @@ def _wrong_row(core: CoalitionCore, version: bytes) -> Json:
     intent = core.holdings.get(record.body.intent, Intent) if record is not None else None
     if shown is None or intent is None:
         return None
-    return views.intent_row(core, intent) | {"causes": shown["causes"], "version": shown}
+    return intent_row(core, intent) | {"causes": shown["causes"], "version": shown}
 
 
 def _causes(core: CoalitionCore, row: Json) -> Json:
     """The reasons in a row, or those of its decision if the row has none."""
-    return row["causes"] if "causes" in row else views.intent(core, bytes.fromhex(row["intent"]))["causes"]
+    return (
+        row["causes"]
+        if "causes" in row
+        else intents_and_decisions.intent(core, bytes.fromhex(row["intent"]))["causes"]
+    )
 
 
 def _name_of(row: Json) -> str:

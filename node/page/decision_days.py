@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import DAY_S
-from comity.node.views.node_state import outcome_of
+from comity.node.views.intents_and_decisions import outcome_of
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.body_decoding import decode_body

@@ -24,8 +24,9 @@ from comity.node.facts.listing_quotas import fair_share
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of
-from comity.node.views import node_state
+from comity.node.views import intents_and_decisions, node_state
 from comity.node.views.credential_expiry import NOTICE_S, credential_ends
+from comity.node.views.intents_and_decisions import decision_row
 from comity.node.views.invalidated_versions import own_wrong
 from comity.node.views.outflow import Exit, Outflow
 from comity.node.views.paging import LISTED_MAX, newest_stored
@@ -132,8 +133,8 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
 def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:
     for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
         if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
-            row = node_state.decision_row(core, held)
-            causes = node_state.intent(core, held.body.intent)["causes"] if row["slots"] else []
+            row = decision_row(core, held)
+            causes = intents_and_decisions.intent(core, held.body.intent)["causes"] if row["slots"] else []
             yield {**row, "causes": causes}
 
 

@@ -23,8 +23,7 @@ from comity.node.facts.intent_status import inputs_shown, newest_decision
 from comity.node.messages.catalogue import pages
 from comity.node.messages.commands import NEED_COALITION
 from comity.node.messages.escaping import word
-from comity.node.views import node_state as views
-from comity.node.views import waiting_list
+from comity.node.views import intents_and_decisions, waiting_list
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.node.views.paging import newest_stored
 from comity.node.views.request_facts import request_facts
@@ -152,7 +151,9 @@ def decided(core: CoalitionCore) -> Json:
     """Return the newest decisions, and whether there are older ones."""
     # Each member has a fair share of the rows, so one row more is not simply the oldest.
     older = len(newest_stored(core, ("permit", "refusal"), DECIDED_MAX + 1)) > DECIDED_MAX
-    return {"rows": views.decisions(core, DECIDED_MAX), "older": older} | _member_and_time(core)
+    return {"rows": intents_and_decisions.decisions(core, DECIDED_MAX), "older": older} | _member_and_time(
+        core
+    )
 
 
 def told(core: CoalitionCore, name: str) -> Json:
@@ -196,7 +197,7 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     Raises:
         Refused: `not_found`, `form_invalid`.
     """
-    shown = views.intent(core, intent_id)
+    shown = intents_and_decisions.intent(core, intent_id)
     asked = core.holdings.get(intent_id, Intent)
     if asked is None:
         raise Refused("not_found", f"no intent {intent_id.hex()[:16]} is held here", 404)

@@ -19,7 +19,7 @@ from comity.attestation.machines.pooling import (
     question_behind,
     tables_in_force,
 )
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StepForm

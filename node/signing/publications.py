@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -16,26 +15,23 @@ from comity.attestation.policy.rules import compile_rules
 from comity.node.client.plain_values import plain
 from comity.node.clock import DAY_S
 from comity.node.coalition.epoch_view import policies_of, taxonomy_of
-from comity.node.coalition.founding import epoch_of, require_known_rules
+from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import read_rules
-from comity.node.home.private_files import read_file
+from comity.node.coalition.policy_editions import require_known_rules
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, now
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import (
     OWNER_POLICY_NAME,
     Consent,
-    Endorsement,
     OwnerPolicy,
-    ReferenceValues,
 )
 from comity.protocol.deciding.editions import engine_for
-from comity.protocol.deciding.evidence import Hardware
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.limits import ENDORSEMENT_BYTES_MAX, OWNER_RULES_BYTES_MAX
+from comity.protocol.limits import OWNER_RULES_BYTES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import ClassName, Digest, has_form
+from comity.protocol.writing.identifiers import ClassName, has_form
 from comity.protocol.writing.spelling import whole_pattern
 
 STANDING_DAYS_MAX: Final = 3_650
@@ -121,21 +117,6 @@ def owner_rules_warnings(hand: Hand, rules: Path | None) -> list[str]:
     ]
 
 
-def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list[str]:
-    """Warn if the coalition does not list a member as a publisher, and of what platforms of a kind do not cover.
-
-    Raises:
-        ConfigError: the home belongs to no coalition.
-    """
-    from comity.attestation.evidence.verifying import platform_caveats
-
-    epoch = epoch_of(hand.coalition().epochs[-1])
-    if member in epoch.publishers:
-        return platform_caveats(kind, engine_for(epoch.engines, ENGINES)[1]) if kind else []
-    listed = f"the coalition does not list {member} as a publisher of reference values"
-    return [f"no policy can ask for it: {listed} (`comity coalition new --publisher`)"]
-
-
 def _consent(text: str) -> Consent:
     wanted = "CLASS=live or CLASS=standing:DAYS, e.g. released=standing:90; * stands for every other class"
     name, _, terms = text.partition("=")
@@ -147,123 +128,6 @@ def _consent(text: str) -> Consent:
     if mode == "standing" and days.isdecimal() and 1 <= int(days) <= STANDING_DAYS_MAX:
         return Consent(data_class=name, mode="standing", until=now() + int(days) * DAY_S)
     raise ConfigError(f"--consent {text!r}: write {wanted}")
-
-
-def reference_record(
-    author: Author,
-    distributions: Sequence[str],
-    code: Sequence[str],
-    *,
-    days: int,
-    seen: Sequence[str] = (),
-    locks: Sequence[str] = (),
-    machines: Machines | None = None,
-) -> SignedRecord:
-    """Sign the measurements that a publisher recognises.
-
-    Args:
-        seen: the ids of the versions that the publisher has seen these contexts make.
-
-    Raises:
-        ConfigError: no measurements are given, or one of them is malformed.
-    """
-    if not (distributions and code) and (machines is None or distributions or code or locks):
-        raise ConfigError("give at least one --distributions and one --code, or --from-intent")
-    body = ReferenceValues(
-        salt=NO_SALT,
-        distributions=_digests(distributions),
-        code=_digests(code),
-        not_after=now() + days * DAY_S,
-        locks=_digests(locks),
-    )
-    subject = tuple(sorted(map(bytes.fromhex, seen)))
-    body = body if machines is None else machines.added_to(body)
-    return author.write(
-        "reference_values", body, now(), subject=subject, name="contexts", number=sequence_number()
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class Machines:
-    """The options of a command that say which machines a publisher recognises."""
-
-    kind: Hardware
-    platforms: Sequence[str]
-    firmware: Sequence[str]
-    images: Sequence[str]
-    roots: Sequence[Path]
-
-    def added_to(self, body: ReferenceValues) -> ReferenceValues:
-        """Raises: ConfigError: an option is malformed, or would have no effect."""
-        from comity.attestation.evidence.verdict import require_firmware
-
-        if not self.platforms and (self.firmware or self.images or not self.roots):
-            raise ConfigError(
-                f"no {self.kind} platform is named: give --platform, or an intent with such evidence"
-            )
-        require_firmware(self.kind, self.firmware)
-        return msgspec.structs.replace(
-            body,
-            type=self.kind,
-            platforms=_digests(self.platforms),
-            firmware=tuple(sorted(set(self.firmware))),
-            images=_digests([image.rpartition("sha256:")[2] for image in self.images]),
-            roots=tuple(sorted({root for path in self.roots for root in _roots_in(path)})),
-        )
-
-
-def _roots_in(path: Path) -> list[bytes]:
-    from comity.attestation.evidence.verifying import roots_in
-
-    if not (roots := roots_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])):
-        raise ConfigError(f"{path} has no certificate of a root: give one that names itself as its issuer")
-    return list(roots)
-
-
-def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) -> SignedRecord:
-    """Sign a maker's file, so that every member holds it.
-
-    Raises:
-        ConfigError: the file cannot be read, or no verifier could use it.
-    """
-    from comity.attestation.evidence.verifying import is_endorsement
-
-    data = read_file(path, ENDORSEMENT_BYTES_MAX)[0]
-    if not is_endorsement(kind, data):
-        raise ConfigError(
-            f"{path} is damaged, or has no certificate, revocation list or collateral for {kind}"
-        )
-    if b"PRIVATE KEY-----" in data:
-        raise ConfigError(f"{path} has a private key, and every member would get the file: take the key out")
-    at, media_type = now(), "application/octet-stream"
-    body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
-    return author.write("endorsement", body, at)
-
-
-def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
-    try:
-        return tuple(
-            sorted({msgspec.convert(bytes.fromhex(t), Digest, builtin_types=(bytes,)) for t in texts})
-        )
-    except (ValueError, msgspec.ValidationError) as exc:
-        raise ConfigError("a measurement has to be a digest of 64 hex digits") from exc
-
-
-def measured_for(hand: Hand, intent: str) -> dict[str, Any]:
-    """The evidence of an intent, as the node shows it.
-
-    Raises:
-        ConfigError: there is no evidence.
-        NodeError: the node does not answer, or does not know the intent.
-    """
-    shown: Any = hand.reader().intent(hand.id_of(intent, "intent"))
-    evidence: Any = shown.get("evidence") or []
-    if not evidence:
-        raise ConfigError(
-            f"the intent {intent[:16]} has no evidence of its context, so there is nothing to take over: give "
-            "--distributions and --code"
-        )
-    return dict(evidence[0])
 
 
 def described(signed: SignedRecord) -> dict[str, Any]:

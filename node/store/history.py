@@ -58,7 +58,7 @@ class Heading(msgspec.Struct, frozen=True, gc=False):
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
-    """A record that was verified earlier. It has the attributes that `protocol.exchange.bundle.closure` reads.
+    """A record that was verified earlier. It has the attributes that `relied_records.closure` reads.
 
     Attributes:
         parts: header, signatures and body, as bytes.

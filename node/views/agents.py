@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails, AgentSummary
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.selections import Selection

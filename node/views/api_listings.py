@@ -25,6 +25,7 @@ from comity.node.facts.intent_status import (
 from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements, waiting_list
+from comity.node.views.intents_and_decisions import decision_row, intent_row, outcome_of
 from comity.node.views.paging import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, Refusal
@@ -48,7 +49,7 @@ def intents(core: CoalitionCore, wanted: Selection) -> Listed:
     def row(record: SignedRecord) -> object:
         if not _may_be_wanted(record, chosen) or (asked := core.holdings.get(record.id, Intent)) is None:
             return None
-        shown = views.intent_row(core, asked) if _was_wanted(core, asked, chosen) else None
+        shown = intent_row(core, asked) if _was_wanted(core, asked, chosen) else None
         return shown if shown is None or chosen.of_outcome(*_outcome_words(core, shown)) else None
 
     return page_of_records(core, ("intent",), chosen, row)
@@ -65,7 +66,7 @@ def _outcome_words(core: CoalitionCore, row: IntentSummary) -> Iterator[str]:
         intent = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         decision = newest_decision(core, intent) if intent is not None else None
         if intent is not None and decision is not None:
-            yield views.outcome_of(decision.body, intent.body)
+            yield outcome_of(decision.body, intent.body)
 
 
 def decisions(core: CoalitionCore, wanted: Selection) -> Listed:
@@ -85,7 +86,7 @@ def decisions(core: CoalitionCore, wanted: Selection) -> Listed:
         intent = core.holdings.get(held.body.intent, Intent)
         if wanted != only_by_record and (intent is None or not _was_wanted(core, intent, chosen, held)):
             return None
-        shown = views.decision_row(core, held)
+        shown = decision_row(core, held)
         standing = "refused" if shown["outcome"] == "refuse" else "permitted"
         return shown if chosen.of_outcome(shown["outcome"], standing) else None
 

@@ -13,7 +13,8 @@ from comity.attestation.authority.credentials import Chain
 from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.code_statements import files_in, keep_sources, lists_given, lists_kept, statements_for
+from comity.node.core.code_file_lists import files_in, keep_sources, lists_given, lists_kept
+from comity.node.core.code_statements import statements_for
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.code_reviews import (

@@ -22,8 +22,9 @@ from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking,
 from comity.attestation.judgement.claims import columns_within
 from comity.attestation.judgement.evidence import appraise
 from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lineage import Certificates, read_input, transitions_for
-from comity.attestation.machines.records_for_ask import authorities
+from comity.attestation.judgement.lineage import Certificates, read_input
+from comity.attestation.judgement.owners import transitions_for
+from comity.attestation.machines.supporting_records import authorities
 from comity.attestation.machines.voter import vote_body
 from comity.node.client.plain_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found

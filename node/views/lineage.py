@@ -26,7 +26,7 @@ from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
 from comity.node.facts.assets import ADOPTION
 from comity.node.facts.class_obligations import keyed_obligations
-from comity.node.facts.revocations import marks_of
+from comity.node.facts.version_marks import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.rows import Head
@@ -34,9 +34,9 @@ from comity.protocol.bodies.engine_media_types import enforced
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Vote
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.deciding.relied_records import dependencies, with_dependencies
 from comity.protocol.deciding.vouchers import Voucher
 from comity.protocol.errors import VerificationError
-from comity.protocol.exchange.bundle import dependencies, with_dependencies
 from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:

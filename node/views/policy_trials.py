@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -19,8 +18,7 @@ import msgspec
 from comity.attestation.judgement.case import Case, CompiledPolicy, Fault, Governance
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.releasing import copy_record_id, release_needs
-from comity.attestation.machines.stricter_policies import columns_listed, columns_withheld
+from comity.attestation.machines.stricter_policies import columns_listed
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import (
@@ -28,27 +26,20 @@ from comity.node.client.governance_forms import (
     DecisionTrialForm,
     DraftForm,
     OtherDecision,
-    OutdatedAsset,
     UnjudgedDecision,
 )
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import standing
 from comity.node.facts.assets import governance_in
-from comity.node.facts.automation_credentials import usual_realm
 from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.newly_masked_columns import columns_replaced
 from comity.node.messages.terms import obligation_form
-from comity.node.store.head_names import filed_as
-from comity.node.store.queries import heads_by_asset
-from comity.node.store.rows import Head
 from comity.node.views.evaluation_traces import case_behind, missing_behind
-from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Vote
+from comity.node.views.outdated_assets import outdated_assets
+from comity.protocol.bodies.execution import Actuation, ItemClass, Vote
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.writing.encoding import Form, decode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
@@ -60,9 +51,6 @@ PAGE_DECISIONS: Final = 10
 _KINDS: Final = ("permit", "refusal")
 
 F = TypeVar("F", bound=Form)
-PARTITIONS_SEEN: Final = 16
-"""Partitions of one asset to look at. Each takes about half a millisecond, and votes wait meanwhile. One of them is
-enough to name the asset."""
 
 
 def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
@@ -251,43 +239,3 @@ def _extra_terms(core: CoalitionCore, outcome: Outcome, other: Outcome) -> list[
         *causes_shown(core, [cause for cause in outcome.causes if cause not in other.causes]),
         *(obligation_form(term) for term in outcome.obligations if term not in other.obligations),
     ]
-
-
-def outdated_assets(core: CoalitionCore, governance: Governance) -> list[OutdatedAsset]:
-    """The own assets with a column or a copy that a governance, in force or drafted, would withhold.
-
-    If an asset has many partitions, evenly spaced ones are examined.
-    """
-    own = core.holdings.epoch.members.get(core.identity.member)
-    assets: list[OutdatedAsset] = []
-    for domain in own.namespaces if own is not None else ():
-        below = filed_as(domain, usual_realm(core))
-        for slots in heads_by_asset(core.store, below, core.coalition):
-            if is_for_questions(slots[0].asset):
-                continue
-            seen = (*slots[:: -(-len(slots) // PARTITIONS_SEEN)], slots[-1])
-            outdated = filter(None, (_outdated(core, governance, head) for head in seen))
-            assets += islice(outdated, 1)
-    return assets
-
-
-def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> OutdatedAsset | None:
-    stands = standing(core.holdings, head)
-    version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
-    if version is None:
-        return None
-    withheld = dict.fromkeys(
-        columns_withheld(core.holdings, governance, version)
-        + columns_replaced(core.holdings, governance, version)
-    )
-    copied = [
-        member
-        for member in governance.epoch.members
-        if member != version.member
-        and copy_record_id(core.holdings, version, member) is not None
-        and release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
-    ]
-    intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None
-    if intent is None:
-        return None
-    return OutdatedAsset(version.body.asset, list(withheld), copied, intent.body.run.orchestrator)

@@ -32,7 +32,7 @@ from comity.node.messages.copy_causes import copy_due, copy_lacks
 from comity.node.messages.pooled import PADDED
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
-from comity.node.views.node_state import intent_row
+from comity.node.views.intents_and_decisions import intent_row
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.writing.verified import VerifiedRecord
 
@@ -68,7 +68,7 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
 
 def deferred_row(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> WaitingSummary:
     """A row of the waiting list for something that still waits after its intent was decided. It has no needs yet."""
-    row = {
+    row: dict[str, object] = {
         **intent_row(core, intent),
         # An approval of the intent would not help, so nobody is to find it here.
         "intent": "",

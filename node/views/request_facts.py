@@ -17,7 +17,7 @@ from comity.attestation.judgement.case import Case, Governance, Judgement
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lifting_needs import merge_assumed, supposing
-from comity.attestation.machines.records_for_ask import chain_of
+from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.releases import releasable
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together

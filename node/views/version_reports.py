@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE, says_out_of_date
 from comity.attestation.judgement.reporting_rights import is_report
+from comity.attestation.machines.cases import adverse_to
 from comity.attestation.machines.invalidation import taken_back
-from comity.attestation.machines.voter import adverse_to
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.versions import held_version, report_counts, revoked_by

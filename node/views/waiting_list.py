@@ -26,7 +26,7 @@ from comity.node.facts.listing_quotas import fair_share
 from comity.node.facts.step_answers import answer
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
-from comity.node.views.node_state import intent_row
+from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import copies_waiting, deferred_row, waiting_results
 from comity.protocol.bodies.execution import Actuation, Attestation, Intent

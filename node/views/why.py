@@ -46,13 +46,14 @@ from comity.node.facts.record_lookup import (
     partitions_listed,
     slots_of,
 )
-from comity.node.facts.revocations import marks_of
 from comity.node.facts.step_answers import COPY, is_of_copy
-from comity.node.facts.versions import outdated_message, run_behind, verdicts_on
+from comity.node.facts.stricter_rules import outdated_message
+from comity.node.facts.version_marks import marks_of
+from comity.node.facts.versions import run_behind, verdicts_on
 from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
-from comity.node.views import node_state as views
+from comity.node.views import intents_and_decisions
 from comity.node.views.column_origins import column_copies, column_origins
 from comity.node.views.evaluation_traces import case_behind
 from comity.node.views.invalidated_versions import wrong_version
@@ -544,7 +545,7 @@ def _explain(
 ) -> ReasonIntent:
     decided = _decision_meant(core, subject, record)
     permit = decided if is_a(decided, Permit) else None
-    asked = views.intent(core, record.id)
+    asked = intents_and_decisions.intent(core, record.id)
     # `comity record show` has the signed record, for a verifier.
     del asked["record"]
     decision = _decision(core, decided) if decided is not None else None
@@ -615,7 +616,7 @@ def _decision(core: CoalitionCore, decided: Decision) -> ReasonDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
     epoch = core.holdings.epochs.get(decided.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
-    shown: ReasonDecision = {**views.decision(core, decided.id), "quorum": quorum}
+    shown: ReasonDecision = {**intents_and_decisions.decision(core, decided.id), "quorum": quorum}
     del shown["record"]
     return shown
 

@@ -9,17 +9,13 @@ Spec: docs/spec/bundle.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
 
-from comity.protocol.bodies.accountability import Misbehaviour
-from comity.protocol.bodies.contradictions import records_in_proof
-from comity.protocol.bodies.execution import Ask, Intent
 from comity.protocol.bodies.governance import Epoch
-from comity.protocol.deciding.relied_records import relied_on
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import (
     BUNDLE_BYTES_MAX,
@@ -28,7 +24,6 @@ from comity.protocol.limits import (
     EPOCHS_MAX,
     RECORD_BYTES_MAX,
 )
-from comity.protocol.writing.body_decoding import DecodedRecord, R
 from comity.protocol.writing.encoding import Form, decode, encode
 from comity.protocol.writing.envelope import SignedRecord, decode_record
 from comity.protocol.writing.identifiers import Digest
@@ -89,62 +84,6 @@ def _record(data: bytes, what: str, index: int) -> SignedRecord:
         return decode_record(data)
     except DecodeError as exc:
         raise DecodeError(f"{what} {index}: {exc}") from exc
-
-
-def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
-    """The ids of the records without which this one cannot be checked, sorted.
-
-    An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
-    the credentials of the intents among these records, and on lineage that it does not name.
-    Only `with_dependencies` finds both.
-
-    Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
-    """
-    body = record.body
-    wanted: set[bytes] = set()
-    if record.authority is not None:
-        wanted.add(record.authority)
-    for name in record.record.kind.depends_on:
-        value: bytes | tuple[bytes, ...] | None = getattr(body, name)
-        wanted.update(value if isinstance(value, tuple) else () if value is None else (value,))
-    if isinstance(body, Misbehaviour):
-        authorities = (signed.header.authority for signed in records_in_proof(body))
-        wanted.update(authority for authority in authorities if authority is not None)
-    return tuple(sorted(wanted - {record.id}))
-
-
-def credentials_of(records: Iterable[DecodedRecord[Form]]) -> tuple[bytes, ...]:
-    """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
-    return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
-
-
-def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iterator[tuple[bytes, R | None]]:
-    """The ids of everything that the targets depend on, each with its record. None if a record could not be found."""
-    queue = sorted(set(targets))
-    seen = set(queue)
-    while queue:
-        wanted = queue.pop()
-        record = find(wanted)
-        yield wanted, record
-        if record is None:
-            continue
-        named = dependencies(record)
-        if isinstance(record.body, Ask):
-            relied, lacking = relied_on(record.body, find(record.body.intent), find)
-            named += (*relied, *lacking, *credentials_of(relied.values()))
-        for dependency in named:
-            if dependency not in seen:
-                seen.add(dependency)
-                queue.append(dependency)
-
-
-def with_dependencies(
-    targets: Iterable[bytes], find: Callable[[bytes], R | None]
-) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
-    """Everything that the targets depend on, and the ids that could not be found."""
-    wanted = dict(closure(targets, find))
-    held = {record_id: record for record_id, record in wanted.items() if record is not None}
-    return held, tuple(sorted(wanted.keys() - held.keys()))
 
 
 def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:

@@ -28,7 +28,7 @@ from benches.hierarchy_network import TRIES_MAX, Cost, Network, forget
 from benches.lineage import took
 from comity.attestation.bundles.exporting import export_bundle, records_behind
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.deciding.editions import Edition

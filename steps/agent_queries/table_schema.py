@@ -59,7 +59,8 @@ def types_of(
 def _first_rows(table: Any) -> Any:
     table = reader_of(table) if isinstance(table, ParquetTable) else table
     if isinstance(table, pa.RecordBatchReader):
-        table = pa.Table.from_batches(list(islice(table, 1)), table.schema)
+        reader: Any = table
+        table = pa.Table.from_batches(list[Any](islice(reader, 1)), reader.schema)
     return table.slice(0, ROWS_SEEN)
 
 

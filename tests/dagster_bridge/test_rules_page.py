@@ -14,7 +14,8 @@ from comity.attestation.policy.engine import CodeFacts, ColumnFacts, ContextFact
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules, schema_text
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE, read_policy, read_taxonomy
+from comity.node.coalition.governance_files import read_policy, read_taxonomy
+from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.protocol.bodies.outcome import Mode, Outcome, indices_of
 from comity.protocol.writing.identifiers import pattern_matches
 from comity.steps.permits.restriction import restricted

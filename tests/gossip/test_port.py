@@ -10,6 +10,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from comity.gossip.addresses import parse_address
 from comity.gossip.transport import (
     ADDRESSES_MAX,
     EVENTS_MAX,
@@ -19,7 +20,6 @@ from comity.gossip.transport import (
     PeerEvent,
     Presence,
     check_peers,
-    parse_address,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX

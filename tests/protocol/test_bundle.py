@@ -8,15 +8,10 @@ import pytest
 
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.governance import Epoch
+from comity.protocol.deciding.relied_records import dependencies, with_dependencies
 from comity.protocol.deciding.state import AnyRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.exchange.bundle import (
-    Bundle,
-    decode_bundle,
-    dependencies,
-    governing_bodies,
-    with_dependencies,
-)
+from comity.protocol.exchange.bundle import Bundle, decode_bundle, governing_bodies
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import decode_value, encode

@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
 from comity.attestation.logs.tree import GrowingTree
 from comity.node.core import service
+from comity.node.core.control_records import controls
 from comity.node.core.cosigning import proofs_of_two_histories
-from comity.node.core.own_log import controls
 from comity.node.store.notes import Cosigned, KeptCheckpoint
 from comity.protocol.writing.identifiers import member_of
 from witnessed_logs import Coalition, Member, let_pass

@@ -12,7 +12,7 @@ import pytest
 import comity
 import command_line
 from agents import agent, serving
-from comity.node.cli.membership.inviting import Founding
+from comity.node.cli.membership.invitation_rules import Founding
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing

@@ -9,7 +9,7 @@ from typing import Any
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.recognition import translated
 from comity.attestation.machines.carrying import Carrier, PendingVoucher
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.attestation.machines.voucher_signing import decline_of, vouched_state, word_on
 from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
 from comity.protocol.bodies.governance import AssetRule, Recognition

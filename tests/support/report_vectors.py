@@ -25,7 +25,7 @@ from two_days import two_days
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors/reports"
 OF_AUDIT = """completeness adverse_records headline missing_rows out_of_date_versions page past_governance row_filter
-rows_from_records rows tables timeline log_verdict witnesses"""
+prunings rows_from_records rows tables timeline log_verdict witnesses"""
 WORDED = {
     **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
     "protocol/bodies/engine_media_types.py": None,
@@ -37,7 +37,7 @@ WORDED = {
         "obligation_sentence",
         "_REVIEWER",
     },
-    "node/messages/terms.py": {"cause_form", "_followed"},
+    "node/messages/terms.py": {"cause_form", "_class_origins_phrase"},
     "protocol/deciding/value_obligations.py": {"in_words"},
 }
 """The files whose phrases reach a report, each with its definitions if not all of them do."""

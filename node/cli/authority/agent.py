@@ -12,9 +12,9 @@ import typer
 from comity.node.cli.authority.credential import RequestsOption, RowsOption
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
+from comity.node.cli.terminal.time_options import seconds_of
 from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
 

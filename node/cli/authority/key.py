@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import (
     CommonOptions,
     JsonOption,
@@ -19,6 +18,7 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, show_lines
+from comity.node.cli.terminal.time_options import seconds_of
 from comity.node.cli.terminal.words import counted, short, when
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError

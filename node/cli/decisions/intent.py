@@ -37,8 +37,8 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.asking import StepOptions
     from comity.node.signing.hand import Hand
+    from comity.node.signing.step_options import StepOptions
 
 
 app = new_app("intent", "Explain, list and withdraw intents.")
@@ -123,8 +123,8 @@ def explain(
     With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
     that were not written yet are then assumed, with the classes that these policies give them.
     """
-    from comity.node.signing.asking import StepOptions, step_form
     from comity.node.signing.known_names import wanted_purpose_warnings
+    from comity.node.signing.step_options import StepOptions, step_form
 
     hand = at.hand()
     words = StepOptions(

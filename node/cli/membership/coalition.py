@@ -177,7 +177,8 @@ def sign(
 
     With --undo, FILE can also be the id of the draft, if you have deleted the signed file.
     """
-    from comity.node.cli.membership.coalition_sign import renew_certificates, sign_named, undo_signature
+    from comity.node.cli.membership.certificate_renewal import renew_certificates
+    from comity.node.cli.membership.coalition_sign import sign_named, undo_signature
 
     if file is None and expect_key:
         raise ConfigError("--expect-key needs the domain of a newcomer")

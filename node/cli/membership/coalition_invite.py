@@ -119,8 +119,9 @@ def invite(
     With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
     With --member, the stages are invited, arrived, gathered, signed and joined.
     """
+    from comity.node.cli.membership.invitation_rules import Founding
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
-    from comity.node.cli.membership.inviting import Founding, invite_founders, run_invitation
+    from comity.node.cli.membership.inviting import invite_founders, run_invitation
     from comity.node.cli.membership.sample_tables import proposed_tables
 
     if fingerprint is not None and not member:

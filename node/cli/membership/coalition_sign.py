@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import typer
-
-from comity.attestation.authority.authoring import Author
 from comity.node.cli.membership.coalition_proposals import (
     newcomers_of,
     require_open,
@@ -28,29 +24,25 @@ from comity.node.cli.membership.coalition_words import (
 )
 from comity.node.cli.membership.draft_consequences import consequences
 from comity.node.cli.membership.invitation_steps import expected_digits, key_line
-from comity.node.cli.terminal.errors import NEGATIVE, naming, require_yes
+from comity.node.cli.terminal.errors import naming, require_yes
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, show_lines
-from comity.node.cli.terminal.words import when
 from comity.node.client import NodeError
-from comity.node.client.coalition_choice import present
 from comity.node.client.governance_answers import EpochProposal
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.epoch_view import bodies_missing, changes_of, governance_of, standing_of
-from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
+from comity.node.coalition.founding import epoch_of, sign_draft
 from comity.node.coalition.memberships import home_coalitions, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
 from comity.node.coalition.verifying import require_author, verified
-from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.kept_proposals import proposal_file
 from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand, is_prefix, now
-from comity.protocol.bodies.governance import NodeCertificate, PublicKey
-from comity.protocol.errors import ComityError, ConfigError, DeviceError
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ConfigError
 
 FILE_WAIT_S: Final = 30.0
 """The node writes the file of a proposal in a task of its own, a moment after the proposal has arrived."""
@@ -229,74 +221,6 @@ def _say_draft(
     say_warnings(console, rule_warnings(file), RULE_WARNINGS_MAX)
     say_slow_draft(console, file.draft)
     console.print("")
-
-
-def renew_certificates(at: SigningOptions, days: int) -> None:
-    """Certify the node again in each coalition in which its certificate ends within 30 days."""
-    hand = at.hand()
-    if at.coalition or not hand.home.has_several:
-        hand.coalition()
-    by_home = home_coalitions(hand.home)
-    meant = [by_home[hand.home]] if at.coalition else present(list(by_home.values()))
-    author = hand.organization(at.organization_key, None)
-    rows: list[dict[str, Any]] = []
-    signed: list[tuple[Hand, CoalitionFile, dict[str, Any]]] = []
-    for home, belonging in by_home.items():
-        if belonging in meant:
-            row: dict[str, Any] = {"name": belonging.name, "coalition": belonging.coalition}
-            row |= {"renewed": False, "until": 0, "problem": ""}
-            rows.append(row)
-            there = replace(hand, home=home, asks=belonging.coalition)
-            with _noting_problem(row):
-                signed.append((there, _with_renewed_certificate(there, author, days), row))
-    # Nothing is written before the last signature: the key may be in a device that fails.
-    for there, file, row in signed:
-        with _noting_problem(row):
-            row.update(_install_certificate(there, file))
-
-    def say(out: Console) -> None:
-        for row in rows:
-            done = "has a new certificate" if row["renewed"] else "keeps its certificate"
-            if row["problem"]:
-                out.print(f"{row['name']}: nothing was renewed: {row['problem']}.")
-            else:
-                out.print(f"{row['name']}: the node {done}, which is valid until {when(row['until'])}.")
-        if any(row["renewed"] for row in rows):
-            out.print("Restart the node. Until then it uses the old certificates.")
-
-    show({"certificates": rows}, at.as_json, say)
-    if any(row["problem"] for row in rows):
-        raise typer.Exit(NEGATIVE)
-
-
-@contextmanager
-def _noting_problem(row: dict[str, Any]) -> Generator[None]:
-    """Note an error as the problem of one coalition. A failure of the device ends the command."""
-    try:
-        yield
-    except DeviceError:
-        raise
-    except ComityError as exc:
-        row["problem"] = str(exc)
-
-
-def _with_renewed_certificate(hand: Hand, author: Author, days: int) -> CoalitionFile:
-    held = hand.coalition()
-    verified(held)
-    if held.draft is not None:
-        raise ConfigError(f"{hand.home.coalition} has a draft. Name the file, to see what you would sign")
-    return sign_draft(held, author, read_card(hand.home.card), now(), days=days)
-
-
-def _install_certificate(hand: Hand, signed: CoalitionFile) -> dict[str, Any]:
-    held, card = hand.coalition(), read_card(hand.home.card)
-    if signed.records != held.records:
-        verified(signed)
-        write_coalition(hand.home.coalition, signed)
-        join_coalition(hand, hand.home.coalition, None)
-    certificate = certificate_for(signed.records, card.node, card.node_key)
-    until = decode_body(certificate, NodeCertificate).not_after if certificate is not None else 0
-    return {"renewed": signed.records != held.records, "until": until}
 
 
 def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:

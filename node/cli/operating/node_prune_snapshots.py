@@ -20,7 +20,7 @@ from comity.node.cli.terminal.words import counted
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.messages.sentences import with_columns_as_written
-from comity.node.signing.asking import StepOptions, step_form
+from comity.node.signing.step_options import StepOptions, step_form
 from comity.protocol.deciding.column_classes import WITHOUT_CLASS, column_key
 from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
 from comity.protocol.errors import ComityError, ConfigError

@@ -11,12 +11,11 @@ import typer
 from comity.node.cli.provenance.report_words import coverage_value, rows_in_words, say_coverage, say_verdict
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import CommonOptions, flag, option
 from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.time_options import Since, Until, period_of
 from comity.node.cli.terminal.words import counted
-from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
@@ -31,8 +30,6 @@ if TYPE_CHECKING:
     from comity.node.store.history import History
 
 app = new_app()
-Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
-Until = Annotated[str, option("TIME", "The last day or moment, which is included. Default: now.")]
 Names = Annotated[bool, flag("--names", "Name people. Without it, a number stands for each person.")]
 After = Annotated[
     Path | None,
@@ -42,16 +39,6 @@ After = Annotated[
     ),
 ]
 Several = list[str] | None
-
-
-def period_of(since: str, until: str, now: int) -> tuple[int, int]:
-    """Return the first second of a period, and the one after its last."""
-    is_day = len(until) <= len("2026-11-30")
-    begin = seconds_of("--since", since)
-    end = seconds_of("--until", until) + (DAY_S if is_day else 1) if until else now + 1
-    if end <= begin:
-        raise ConfigError(f"--since {since} lies after {f'--until {until}' if until else 'the present'}")
-    return begin, min(end, max(begin, now) + 1)
 
 
 @command(

@@ -8,13 +8,14 @@ from typing import Annotated
 import msgspec
 import typer
 
-from comity.node.cli.provenance.audit import Names, Since, Until, period_of
+from comity.node.cli.provenance.audit import Names
 from comity.node.cli.provenance.report_words import SAID_MAX
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import CommonOptions, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.time_options import Since, Until, period_of
 from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError

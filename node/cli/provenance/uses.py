@@ -6,10 +6,10 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.time_options import seconds_of
 from comity.node.cli.terminal.words import counted, minute, own_name, slot_of, when
 from comity.node.client.problems import first_of
 from comity.protocol.limits import INT_MAX

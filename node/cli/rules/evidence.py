@@ -17,9 +17,9 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, Json, show
+from comity.node.cli.terminal.time_options import seconds_of
 from comity.node.cli.terminal.words import when
 from comity.protocol.errors import ConfigError, DecodeError
 

@@ -78,7 +78,7 @@ def template(
         value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts)
         show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
         return
-    from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
+    from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
     from comity.node.home.private_files import PUBLIC, translated, write_file
 
     with translated(folder, "made"):
@@ -396,7 +396,7 @@ def _write_draft(
         same = f"these are the policies of epoch {number - 1}, which is in force"
         raise ConfigError(f"nothing was drafted, because nothing would change: {same}")
     warnings = [
-        *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or ())),
+        *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or (), at.coalition)),
         *misspelt_assets(files, known_assets(at)),
         *(warning(str(out), "assets_shared", sentence, "") for sentence in newly_shared(hand, file)),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),

@@ -58,7 +58,12 @@ def publish_reference(
     They count only if the coalition names the organization as a publisher. A newer record does not withdraw an older
     one: each is valid until its own end.
     """
-    from comity.node.signing.publications import Machines, measured_for, publisher_warnings, reference_record
+    from comity.node.signing.reference_values import (
+        Machines,
+        measured_for,
+        publisher_warnings,
+        reference_record,
+    )
 
     hand, warnings = at.hand(), list[str]()
     installed, files, locks, platforms = (list(ids or ()) for ids in (distributions, code, lock, platform))
@@ -104,7 +109,7 @@ def endorse(
     The maker's signature counts, not yours. A request relies on 16 files by its own organization and by the
     publishers: those that its evidence needs, and then the newest.
     """
-    from comity.node.signing.publications import endorsement_record
+    from comity.node.signing.reference_values import endorsement_record
 
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())

@@ -83,7 +83,7 @@ def accept(
     evidence. The command refuses if something of the preview is undecided, was not materialized, or was invalidated.
     """
     from comity.node.signing.previews import passed_preview, realm_named
-    from comity.node.signing.publications import publisher_warnings, reference_record
+    from comity.node.signing.reference_values import publisher_warnings, reference_record
 
     hand, realm = at.hand(), realm_named(name)
     trial = passed_preview(hand, realm)

@@ -7,7 +7,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from comity.node.client import InputForm, NodeClient, NotFoundError, StepForm
-from comity.node.signing.asking import StepOptions, step_form
+from comity.node.signing.step_options import StepOptions, step_form
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import MadeVersion

@@ -7,12 +7,11 @@ import shlex
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.options import ListOptions
 from comity.node.cli.terminal.output import Console, show, table, warn
-from comity.protocol.errors import ConfigError
+from comity.node.cli.terminal.time_options import seconds_of
 from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
@@ -84,23 +83,6 @@ def _unknown_filter_warnings(at: ListOptions, name: ListName, chosen: Selection)
     elif chosen.data_class and not any(class_within(kind, chosen.data_class) for kind in known.data_classes):
         warnings += known.data_class_warnings((chosen.data_class,))
     return warnings + unknown_person(hand, chosen.person)
-
-
-def seconds_of(name: str, text: str) -> int:
-    """Return the time that an option names, in seconds since 1970; 0 if the text is empty.
-
-    Raises:
-        ConfigError: the text is not a time.
-    """
-    if not text:
-        return 0
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError as exc:
-        raise ConfigError(
-            f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
-        ) from exc
-    return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
 
 
 def show_list(page: Listed, at: ListOptions, people: Callable[[Console], None]) -> None:

@@ -21,7 +21,7 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
 )
 from comity.node.client.problems import Refused
-from comity.node.core.code_statements import keep_sources
+from comity.node.core.code_file_lists import keep_sources
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.evidence import has_device, has_other_evidence, is_aging, sources_named

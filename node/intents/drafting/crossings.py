@@ -33,7 +33,7 @@ from comity.node.core.voucher_state import carried_from, lets_enter, recognition
 from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.sealing import seals
-from comity.node.facts.versions import require_up_to_date
+from comity.node.facts.stricter_rules import require_up_to_date
 from comity.node.intents.drafting.column_notes import copies_counted, with_copied_sources
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
 from comity.node.intents.drafting.deciding_coalitions import Division, Version

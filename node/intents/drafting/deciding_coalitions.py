@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
-from comity.attestation.judgement.lineage import was_member
+from comity.attestation.judgement.owners import was_member
 from comity.attestation.machines.releasing import copy_record_id, release_needs
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused

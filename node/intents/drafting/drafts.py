@@ -18,25 +18,25 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.judgement.case import Case
+from comity.attestation.machines.cases import build_case
 from comity.attestation.machines.records_for_ask import gather
 from comity.attestation.machines.stricter_policies import columns_listed
-from comity.attestation.machines.voter import build_case
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
-from comity.node.core.heads import generations_made, is_previewed, replaced, standing_heads
-from comity.node.facts.assets import asset_id, governance_in, named_here
+from comity.node.core.heads import generations_made, replaced, standing_heads
+from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.automation_credentials import realm_under
 from comity.node.facts.evidence import sources_named
 from comity.node.facts.record_limits import require_bounds
-from comity.node.facts.versions import columns_outdated, require_up_to_date
+from comity.node.facts.stricter_rules import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
 from comity.node.intents.drafting.column_notes import copies_counted, with_notes
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of, ticket_of
+from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
-from comity.node.messages.escaping import word
 from comity.node.messages.validation_errors import misfit
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import (
@@ -455,43 +455,6 @@ def _read_before(core: CoalitionCore, follows: str, newest: set[bytes]) -> set[b
         version.id for version in core.holdings.get_all(newest, Actuation) if version.body.intent == first.id
     )
     return {*first.body.inputs(), *written}
-
-
-def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
-    """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
-    if not core.observed().covers(asset):
-        return ""
-    name = word(named_here(core, asset))
-    return (
-        f"it is in audit mode, so its versions have no lineage. Enforce it first, with `comity audit-mode end {name}`."
-        f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or materialize it again"
-    )
-
-
-def input_hint(
-    core: CoalitionCore, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()
-) -> str:
-    """Say what to do about inputs that are not known here. The message before this hint names them."""
-    observed = audit_mode_hint(core, asset)
-    if observed:
-        return observed
-    known = [head.partition for head in standing_heads(core, asset, realm=realm)]
-    if known:
-        listed = first_of([repr(key) for key in known])
-        first = "; materialize this one under governance first" if partition else ""
-        return f"known partitions are {listed}{first}"
-    if is_previewed(core, asset):
-        return "it was materialized only in a preview, which nobody else reads: materialize it in production"
-    if core.holdings.epoch.writer_of(asset) is None:
-        return "its writer has left the coalition: have the members admit it again, or use other inputs"
-    if core.holdings.epoch.writer_of(asset) != core.identity.member:
-        return "start the node of its writer, or have the writer materialize it under governance"
-    own = [name for name in (asset, *others) if core.holdings.epoch.writer_of(name) == core.identity.member]
-    name = word(",".join(named_here(core, name) for name in own))
-    return (
-        "materialize it in a governed step first; a Dagster project can also bring its data in with `comity adopt"
-        f" {name} --file FILE`"
-    )
 
 
 def case_of(core: CoalitionCore, drafted: Draft) -> Case:

@@ -41,7 +41,8 @@ from comity.node.intents.deciding.explanations import (
     supposed_case,
 )
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
-from comity.node.intents.drafting.drafts import assets_made, input_hint, is_governed
+from comity.node.intents.drafting.drafts import assets_made, is_governed
+from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.runs.launches import WAITING
 from comity.node.messages.sentences import with_counting
 from comity.node.messages.terms import cause_form, need_form, obligation_form

@@ -19,7 +19,8 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.records_for_ask import authorities, records_within
+from comity.attestation.machines.records_for_ask import records_within
+from comity.attestation.machines.supporting_records import authorities
 from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
 from comity.node.clearance.copy_status import reason_of
 from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import Final
 
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Actuation, Intent, Start
 from comity.protocol.errors import DecodeError

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.voter import adverse_to
+from comity.attestation.machines.cases import adverse_to
 from comity.node.client.forms import (
     CheckAnswer,
     CheckForm,

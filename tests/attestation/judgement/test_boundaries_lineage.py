@@ -15,14 +15,16 @@ from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
     actuation_problem,
+    read_input,
+    realm_problem,
+    state_after,
+)
+from comity.attestation.judgement.owners import (
     is_live,
     live_owners,
     owner_policies,
     owners_after,
-    read_input,
-    realm_problem,
     slope_findings,
-    state_after,
     transitions_for,
 )
 from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit

@@ -13,8 +13,8 @@ from comity.attestation.judgement import lifting_needs as explaining
 from comity.attestation.judgement.case import AssumedNeeds, Case, Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lifting_needs import Explanation, explain, grant, supposing
+from comity.attestation.machines.cases import build_case
 from comity.attestation.machines.records_for_ask import gather
-from comity.attestation.machines.voter import build_case
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, Need
 from comity.protocol.limits import LIFT_SEARCH_MAX

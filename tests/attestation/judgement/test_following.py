@@ -11,9 +11,9 @@ import pytest
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.judgement.judge import judge
+from comity.attestation.machines.cases import build_case
 from comity.attestation.machines.records_for_ask import gather
 from comity.attestation.machines.stricter_policies import columns_withheld
-from comity.attestation.machines.voter import build_case
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
 from comity.protocol.bodies.governance import AssetRule, ColumnClass

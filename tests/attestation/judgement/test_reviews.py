@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from comity.attestation.policy.lint import lint
-from comity.node.coalition.founding import require_known_rules
+from comity.node.coalition.policy_editions import require_known_rules
 from comity.protocol.bodies.execution import CodeReference, Item, ItemClass
 from comity.protocol.deciding.code_reviews import AUTHORED, REVIEWED
 from comity.protocol.deciding.editions import Edition

@@ -10,13 +10,8 @@ import pytest
 
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
-from comity.node.coalition.governance_files import (
-    POLICY_TEMPLATE,
-    RULES_TEMPLATE,
-    TAXONOMY_TEMPLATE,
-    read_policy,
-    read_taxonomy,
-)
+from comity.node.coalition.governance_files import read_policy, read_taxonomy
+from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Epoch, Policy, Purpose
 from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity

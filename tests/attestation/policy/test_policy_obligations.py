@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from comity.attestation.policy.count_lint import looks_like_count, obligations_of
 from comity.attestation.policy.lint import PolicyNames, lint
-from comity.node.coalition.founding import require_known_rules
+from comity.node.coalition.policy_editions import require_known_rules
 from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError

@@ -61,7 +61,7 @@ def needs(tracked: Any) -> set[str]:
 
 def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
     """What travels with an actuation: its certificate."""
-    from comity.attestation.machines.records_for_ask import certificate_of
+    from comity.attestation.machines.supporting_records import certificate_of
 
     holdings = world[actuation.header.member].holdings
     return [record.record for record in certificate_of(actuation.id, holdings)]

@@ -12,7 +12,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines import holdings as holdings_module
-from comity.attestation.machines.voter import adverse_to
+from comity.attestation.machines.cases import adverse_to
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.execution import Item, ItemClass, Observation, Verification
 from comity.protocol.bodies.governance import Consent, OwnerPolicy

@@ -19,7 +19,7 @@ import made_evidence
 from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
-from comity.node.api import step_requests
+from comity.node.api import challenge_requests
 from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
@@ -252,7 +252,7 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 6)
     monkeypatch.setattr(asking, "WAIT_SLICE_S", 0.3)
-    for module in (evidence, step_requests):
+    for module in (evidence, challenge_requests):
         monkeypatch.setattr(module, "RENEW_S", 3)
     approve, results = officer(institute, "study"), []
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
@@ -367,7 +367,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
 def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(
     here: Studies, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(step_requests, "WANTED_S", 5.0)
+    monkeypatch.setattr(challenge_requests, "WANTED_S", 5.0)
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
     assert north.records("study", "challenge") == []

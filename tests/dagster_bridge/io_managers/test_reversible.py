@@ -17,7 +17,7 @@ from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGat
 from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, stores_of
 from comity.dagster_bridge.gate.govern import warn_of_misspelled
 from comity.node.client import ContextForm, OutputForm
-from comity.node.coalition.governance_files import RULES_TEMPLATE
+from comity.node.coalition.policy_templates import RULES_TEMPLATE
 from comity.node.home.keystore import create_key
 from comity.node.signing.asking import approval
 from comity.node.signing.credentials import CredentialOptions, sign_credential

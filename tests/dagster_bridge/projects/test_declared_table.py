@@ -9,7 +9,8 @@ import pytest
 
 from comity.dagster_bridge.adoption import adopt
 from comity.dagster_bridge.projects.agent_reads import ProjectSource
-from comity.dagster_bridge.projects.program import definitions_in, governed_project
+from comity.dagster_bridge.projects.loading import definitions_in
+from comity.dagster_bridge.projects.program import governed_project
 from comity.node.client import ReadForm
 from comity.node.client.runner_pipe import Opened
 from comity.steps.agent_queries.sources import WantedPartition, sources_at

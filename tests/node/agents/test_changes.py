@@ -17,7 +17,7 @@ import trio
 
 from agents import RULES, Holder, agent, cells, officer, put, serving
 from comity.node.agents import tables as catalogue
-from comity.node.agents.runners import BURST_S, SHARE, Calls
+from comity.node.agents.call_queue import BURST_S, SHARE, Calls
 from comity.node.client import ActuationForm, OutputForm, StartForm
 from comity.node.client.agent_client import Cancel
 from comity.node.home.home import Home

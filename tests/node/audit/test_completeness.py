@@ -15,8 +15,8 @@ from comity.attestation.logs.origins import signed_checkpoint
 from comity.attestation.logs.tree import GrowingTree, consistency_proof
 from comity.attestation.logs.witness import two_histories
 from comity.node.audit import row_writing, sources
+from comity.node.core.control_records import write_control
 from comity.node.core.cosigning import certificates
-from comity.node.core.own_log import write_control
 from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.stopped import prune_stopped, stopped_node
 from comity.protocol.bodies.control_changes import control_subject

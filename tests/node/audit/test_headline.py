@@ -9,7 +9,7 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Note, cosign, parse_note
 from comity.node.audit import sources
 from comity.node.audit.log_writing import LogWriter
-from comity.node.core.own_log import controls
+from comity.node.core.control_records import controls
 from comity.node.home.home import NODE_KEY, Home
 from comity.node.home.keystore import load_seed
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode

@@ -7,17 +7,10 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.node.coalition.founding import require_readable
-from comity.node.coalition.governance_files import (
-    POLICY_TEMPLATE,
-    RULES_TEMPLATE,
-    TAXONOMY_TEMPLATE,
-    NamedPolicy,
-    read_policy,
-    read_rules,
-    read_taxonomy,
-)
+from comity.node.coalition.governance_files import NamedPolicy, read_policy, read_rules, read_taxonomy
 from comity.node.coalition.name_warnings import name_warnings
+from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Release
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError

@@ -11,7 +11,7 @@ import pytest
 from agents import Holder, agent, officer
 from comity.node.client import NodeError, OutputForm, SourcesForm, StartForm, StepAnswer
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
-from comity.node.core import code_statements
+from comity.node.core import code_file_lists
 from comity.node.home.home import Home
 from comity.node.intents import submitted_records
 from comity.node.maintenance.pruning_plan import open_store, plan
@@ -149,7 +149,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
     assert "does not count: it ended" in wanted(work.run(north))
     if thorough:
-        monkeypatch.setattr(code_statements, "SOURCES_KEPT_MAX", 4)
+        monkeypatch.setattr(code_file_lists, "SOURCES_KEPT_MAX", 4)
         after_pruning(north, work, review, ended)
 
 

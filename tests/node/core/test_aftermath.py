@@ -12,7 +12,7 @@ import trio
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.invalidation import mark as aftermath_mark
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.node.client.forms import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
 from comity.node.client.problems import Refused
 from comity.node.core import versions_to_recheck

@@ -15,7 +15,7 @@ from comity.node.intents.submitted_records import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.page import views as page_views
 from comity.node.signing.asking import approval
-from comity.node.views.node_state import decisions
+from comity.node.views.intents_and_decisions import decisions
 from comity.node.views.waiting_list import waiting
 from comity.node.views.why import why
 from comity.protocol.bodies.execution import Observation

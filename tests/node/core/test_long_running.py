@@ -20,7 +20,7 @@ from comity.node.core.core import UNUSED_S, CoalitionCore
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import filing as steps
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
-from comity.node.views import node_state as views
+from comity.node.views import intents_and_decisions
 from comity.protocol.limits import LEASE_S
 from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
@@ -132,7 +132,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
             await nursery.start(back.run)
         await until(lambda: all(node.core.voter.votes(node.core.clock.now()) for node in nodes.values()))
         ids = [bytes.fromhex(each.intent) for each in (outvoted, refused, withdrawn, expired)]
-        before = [(decisions.answer(core, i), views.intent(core, i)) for i in ids]
+        before = [(decisions.answer(core, i), intents_and_decisions.intent(core, i)) for i in ids]
         assert [said.outcome for said, _ in before] == ["execute", "refuse", "refuse", "refuse"]
         assert before[0][0].votes[SOUTH] == "refuse"
         assert before[3][0].votes == {INSTITUTE: "defer", NORTH: "defer", SOUTH: "silent", BOARD: "clock"}
@@ -142,7 +142,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         later = north.reborn().core
         later.resume()
         for node in (core, later):
-            assert [(decisions.answer(node, i), views.intent(node, i)) for i in ids] == before
+            assert [(decisions.answer(node, i), intents_and_decisions.intent(node, i)) for i in ids] == before
         nursery.cancel_scope.cancel()
 
 

@@ -11,7 +11,7 @@ from comity.attestation.machines import requester
 from comity.node.client.forms import OutputForm
 from comity.node.intents.deciding import decisions
 from comity.node.store.rows import QUERY_ROWS_MAX
-from comity.node.views import node_state as views
+from comity.node.views import intents_and_decisions
 from comity.node.views.waiting_list import waiting
 from comity.protocol.bodies.execution import Ask, Observation, Permit, ScopeEpoch
 from nodes import RunningNode, running, until
@@ -151,7 +151,7 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
         await until(lambda: standing(nodes[NORTH], intent) == "expired")
         for _ in range(2):
             node = nodes[NORTH]
-            shown = views.intent(node.core, intent)
+            shown = intents_and_decisions.intent(node.core, intent)
             assert (shown["standing"], shown["outcome"]) == ("expired", "refuse")
             assert shown["causes"][0]["code"] == "intent_expired"
             assert shown["asks"] == 2

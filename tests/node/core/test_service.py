@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import trio
 
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.node.client.forms import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.core.service import PULL_EVERY_S

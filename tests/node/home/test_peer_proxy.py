@@ -15,11 +15,12 @@ import pytest
 import trio
 
 from comity.gossip import http_proxy
+from comity.gossip.addresses import parse_address
 from comity.gossip.guests import VisitError, guest_key
 from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.libp2p_guests import visit
 from comity.gossip.libp2p_transport import Libp2pTransport
-from comity.gossip.transport import Peer, parse_address
+from comity.gossip.transport import Peer
 from comity.node.clock import SystemClock
 from comity.node.home.config import Config, format_config, read_config, write_config
 from comity.node.home.peer_proxy import connector

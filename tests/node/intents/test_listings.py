@@ -11,8 +11,7 @@ from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.notify.change_polling import NEWEST, stamp
 from comity.node.page import views as page_views
-from comity.node.views import api_listings, paging
-from comity.node.views import node_state as views
+from comity.node.views import api_listings, intents_and_decisions, paging
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.writing.envelope import SignedRecord
@@ -53,7 +52,7 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
 
 def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
     _, core, own = flooded()
-    decided = {row["decision"] for row in views.decisions(core)}
+    decided = {row["decision"] for row in intents_and_decisions.decisions(core)}
     shown: Any = page_views.decided(core)["rows"]
     taken_back = {row["record"] for row in api_listings.revocations(core, Selection()).rows}
     assert len(shown) == page_views.DECIDED_MAX

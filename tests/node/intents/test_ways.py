@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.attestation.machines.records_for_ask import certificate_records
+from comity.attestation.machines.supporting_records import certificate_records
 from comity.node.client.forms import (
     ActuationForm,
     DiscardForm,
@@ -36,8 +36,8 @@ from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.drafting.execution_modes import _choice, ways_that_serve
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.intents.work import actuations, starts, verifications
-from comity.node.signing.asking import StepOptions, step_form
-from comity.node.views import node_state as views
+from comity.node.signing.step_options import StepOptions, step_form
+from comity.node.views import intents_and_decisions
 from comity.node.views.invalidated_versions import own_wrong
 from comity.protocol.bodies.governance import Purpose
 from comity.protocol.deciding.execution_modes import APART, WAYS, least_harmful_first, realm_of, way_in
@@ -335,7 +335,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> 
         assert first.way_reason == "it is the least harmful way that would be permitted"
         again = await north.service.call(lambda: decisions.submit(north.core, step, defaults(world, NORTH)))
         assert (again.intent, again.ways, again.way_reason) == (first.intent, first.ways, first.way_reason)
-        shown = views.intent(north.core, bytes.fromhex(first.intent))
+        shown = intents_and_decisions.intent(north.core, bytes.fromhex(first.intent))
         assert [each["way"] for each in shown["ways"]] == ["dry_run", "isolated", "staged"]
         await north.stop()
         reborn = north.reborn()

@@ -132,8 +132,8 @@ class FedWatch(Watch):
         super().__init__(None)
 
     def tell(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
+        self.changed.set()
+        self.changed = trio.Event()
 
 
 async def test_a_slow_browser_hears_of_what_came_meanwhile(autojump_clock: trio.testing.MockClock) -> None:

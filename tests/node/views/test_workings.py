@@ -26,7 +26,7 @@ from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work.actuations import actuate
 from comity.node.intents.work.starts import start
 from comity.node.views import evaluation_traces as workings
-from comity.node.views import node_state as views
+from comity.node.views import intents_and_decisions
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.writing.identifiers import sha256
@@ -109,7 +109,8 @@ async def test_equal_votes_have_one_working(autojump_clock: object) -> None:
         assert said["computed"]
         votes = [row["member"] for row in said["votes"]]
         assert votes == [
-            row["member"] for row in views.decision(north.core, bytes.fromhex(answer.permit))["votes"]
+            row["member"]
+            for row in intents_and_decisions.decision(north.core, bytes.fromhex(answer.permit))["votes"]
         ]
         assert all(row["equal"] and row["differs"] == [] for row in said["votes"])
         assert {row["working"] for row in said["votes"]} == {said["digest"]}

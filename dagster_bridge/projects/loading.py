@@ -1,0 +1,113 @@
+"""Imports a Dagster project from a file or module, with its `.env`, and finds its definitions."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final, TypeAlias, cast
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.internals import variables_in
+from comity.dagster_bridge.gate.trial_definitions import with_samples
+from comity.dagster_bridge.projects.selection import ProjectError
+from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
+from comity.node.client.local_node import local_node_for
+from comity.steps.evidence.measurement import code_root
+
+LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
+
+
+def loaded(
+    file: str, module: str, search: Sequence[str], directory: str = "", kept: tuple[str, ...] = ()
+) -> tuple[dg.Definitions, Path]:
+    """The definitions of a project and the directory with its code, loaded as `dagster dev` does. No node is asked.
+
+    Args:
+        file: the file with the definitions, absolute; empty for a module.
+        module: the module with the definitions; empty for a file.
+        search: folders that are put before the import path.
+        directory: the current directory of the project, whose `.env` is read.
+        kept: the beginnings of the variables that `.env` does not set.
+
+    Raises:
+        ProjectError: there are no definitions.
+    """
+    if directory:
+        os.chdir(directory)
+        sys.path += [directory] if directory not in sys.path else []
+        named = variables_in(Path(directory))
+        os.environ |= {name: value for name, value in named.items() if not name.startswith(kept)}
+    with ungoverned_tests():
+        definitions, root = definitions_in(file, module, search)
+    # Without a node, `partner_assets` has returned nothing.
+    return with_samples(definitions, local_node_for(root)), root
+
+
+def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
+    """Import a project's definitions. Parameters, result and errors are as in `loaded`."""
+    sys.path[:0] = [folder for folder in search if folder not in sys.path]
+    try:
+        imported = _imported(file) if file else importlib.import_module(module)
+    except ModuleNotFoundError as exc:
+        if not f"{module}.".startswith(f"{exc.name}."):
+            raise
+        advice = "name one that Python finds from here, or the file with the definitions"
+        raise ProjectError(f"there is no module {exc.name}: {advice}") from None
+    return _definitions_of(imported), code_root(Path(imported.__file__ or file))
+
+
+def _imported(file: str) -> ModuleType:
+    """Import a file as a module: under its full name if it is in a package, otherwise by its path."""
+    path = Path(file)
+    root, names = path.parent, [] if path.stem == "__init__" else [path.stem]
+    while (root / "__init__.py").is_file():
+        names.insert(0, root.name)
+        root = root.parent
+    if str(root) not in sys.path:
+        sys.path.insert(0, str(root))
+    if len(names) > 1 or path.stem == "__init__":
+        return importlib.import_module(".".join(names))
+    spec = importlib.util.spec_from_file_location(path.stem, path)
+    if spec is None or spec.loader is None:
+        raise ProjectError(f"{file}: cannot be imported")
+    module = importlib.util.module_from_spec(spec)
+    # Before it is executed: classes and pickles look their module up by its name.
+    sys.modules[path.stem] = module
+    spec.loader.exec_module(module)
+    return module
+
+
+def _empty_definitions() -> dg.Definitions:
+    return dg.Definitions()
+
+
+_LAZY: Final[type] = type(dg.definitions(_empty_definitions))
+"""What `@dg.definitions` makes of a function. Dagster does not name it."""
+
+
+def _definitions_of(module: ModuleType) -> dg.Definitions:
+    """The module's only Definitions, or else its assets and jobs. Several or none raise `ProjectError`."""
+    values = list({id(value): (name, value) for name, value in vars(module).items()}.values())
+    lazy = [(name, value) for name, value in values if isinstance(value, _LAZY)]
+    candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
+    if len(candidates) > 1:
+        named = ", ".join(sorted(name for name, _ in candidates))
+        raise ProjectError(f"{module.__name__} has several Definitions: {named}")
+    if candidates:
+        value = candidates[0][1]
+        definitions: object = value() if lazy and callable(value) else value
+        if not isinstance(definitions, dg.Definitions):
+            raise ProjectError(f"{candidates[0][0]} of {module.__name__} gives no Definitions")
+        return definitions
+    # One of its types is unknown to Dagster itself.
+    load_assets = cast("LoadAssets", dg.load_assets_from_modules)  # pyright: ignore[reportUnknownMemberType]
+    assets = load_assets([module])
+    jobs = [value for _, value in values if isinstance(value, dg.JobDefinition)]
+    if not (assets or jobs):
+        raise ProjectError(f"{module.__name__} ({module.__file__}) holds no Definitions, and no asset or job")
+    return dg.Definitions(assets, asset_checks=dg.load_asset_checks_from_modules([module]), jobs=jobs)

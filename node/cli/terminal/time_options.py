@@ -1,0 +1,40 @@
+"""Parses the dates and times of `--since`, `--before`, `--until` and `--at`, and the period of a report."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Annotated
+
+from comity.node.cli.terminal.options import option
+from comity.node.clock import DAY_S
+from comity.protocol.errors import ConfigError
+
+Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
+Until = Annotated[str, option("TIME", "The last day or moment, which is included. Default: now.")]
+
+
+def seconds_of(name: str, text: str) -> int:
+    """Return the time that an option names, in seconds since 1970; 0 if the text is empty.
+
+    Raises:
+        ConfigError: the text is not a time.
+    """
+    if not text:
+        return 0
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError as exc:
+        raise ConfigError(
+            f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
+        ) from exc
+    return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
+
+
+def period_of(since: str, until: str, now: int) -> tuple[int, int]:
+    """Return the first second of a period, and the one after its last."""
+    is_day = len(until) <= len("2026-11-30")
+    begin = seconds_of("--since", since)
+    end = seconds_of("--until", until) + (DAY_S if is_day else 1) if until else now + 1
+    if end <= begin:
+        raise ConfigError(f"--since {since} lies after {f'--until {until}' if until else 'the present'}")
+    return begin, min(end, max(begin, now) + 1)

@@ -1,0 +1,105 @@
+"""Builds the step that `comity intent explain` asks about, from its options and from `--step FILE`."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.client import StepForm
+from comity.node.client.forms import InputForm, OutputForm
+from comity.node.home.private_files import read_file
+from comity.node.signing.hand import body_of, decoded
+from comity.protocol.bodies.execution import LaunchTicket
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import RECORD_BYTES_MAX
+from comity.protocol.writing.identifiers import sha256
+
+STEP_BYTES_MAX: Final = 4 * 1_048_576
+"""The longest step, as JSON, that the local API accepts."""
+NO_CODE: Final = sha256(b"").hex()
+"""The digest of the code of a step if only its outputs are known."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepOptions:
+    """The options of a command that describe a step. An asset may name its partition: `orders@2026-01-01`.
+
+    Attributes:
+        reversible, isolates: what the store of the outputs can do (`OutputForm`). If None, the file decides for its own
+            outputs. Outputs that only an option names are treated as in a store of versions.
+    """
+
+    assets: tuple[str, ...] = ()
+    partition: str = ""
+    columns: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = ()
+    purpose: str = ""
+    credential: str = ""
+    ticket: Path | None = None
+    run: str = ""
+    job: str = ""
+    reversible: bool | None = None
+    isolates: bool | None = None
+
+
+def step_form(file: Path | None, words: StepOptions) -> StepForm:
+    """The step in a file, completed by the options, or a step from the options alone.
+
+    Raises:
+        ConfigError: neither the file nor the options name an output, or the file is not a step.
+    """
+    if file is None:
+        form = StepForm(
+            orchestrator="comity", run="explain", step="explain", job="", code=NO_CODE, outputs=[]
+        )
+    else:
+        data, _ = read_file(file, STEP_BYTES_MAX)
+        try:
+            form = msgspec.json.decode(data, type=StepForm)
+        except msgspec.DecodeError as exc:
+            raise ConfigError(
+                f"{file}: this is not a step in the form that the local API takes: {exc}"
+            ) from exc
+    columns = list(words.columns) if words.columns else None
+    named = [
+        OutputForm(asset, key or words.partition, columns, reversible=True, isolates=True)
+        for asset, _, key in (text.partition("@") for text in words.assets)
+    ]
+    outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
+    if not outputs:
+        raise ConfigError("the step has no output: name it with --asset ASSET, or give --step FILE")
+    ticket, run, job = form.ticket, words.run, words.job
+    if words.ticket is not None:
+        data = read_file(words.ticket, RECORD_BYTES_MAX)[0]
+        ticket = base64.b64encode(data).decode()
+        signed = body_of(decoded(data, str(words.ticket)), LaunchTicket, "a launch ticket")
+        run, job = run or signed.run, job or signed.job
+    return dataclasses.replace(
+        form,
+        run=run or form.run,
+        job=job or form.job,
+        outputs=outputs,
+        inputs=[*form.inputs, *map(_input_form, words.inputs)],
+        purpose=words.purpose or form.purpose,
+        credential=words.credential or form.credential,
+        ticket=ticket,
+        wait_s=0.0,
+    )
+
+
+def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
+    return dataclasses.replace(
+        output,
+        reversible=output.reversible if words.reversible is None else words.reversible,
+        isolates=output.isolates if words.isolates is None else words.isolates,
+    )
+
+
+def _input_form(text: str) -> InputForm:
+    asset, _, partition = text.partition("@")
+    return InputForm(asset, partition)
