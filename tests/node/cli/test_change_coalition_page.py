@@ -92,11 +92,13 @@ class Desk:
         """The number of epochs that the node has written into its coalition file."""
         return max(len(membership.file.epochs) for membership in memberships(Home(self.home)))
 
+    def signing(self) -> list[dict]:
+        rows = self.organization.comity("coalition", "proposals")
+        return [row for row in rows if row["state"] == "signing"]
+
     def proposal(self) -> dict[str, str]:
         """The words of the page that stand for the open proposal."""
-        opened = [
-            each for each in self.organization.comity("coalition", "proposals") if each["state"] == "signing"
-        ]
+        opened = self.signing()
         if not opened:
             return {}
         draft = opened[0]["draft"][:16]
@@ -146,11 +148,7 @@ class Story:
         while not signing:
             # Another member may have proposed it a moment ago.
             wait.pause("no proposal reaches this node")
-            signing = [
-                each
-                for each in self.you.organization.comity("coalition", "proposals")
-                if each["state"] == "signing"
-            ]
+            signing = self.you.signing()
         (said,) = signing
         members = {each["member"] for each in self.you.organization.comity("node", "status")["members"]}
         return self.others[: said["needed"] - len(members & set(said["signed"]))]

@@ -203,7 +203,8 @@ def test_a_coalition_from_nothing(place: Path) -> None:
     assert "tolerates 1 member" in said["tolerance"]
     shown = comity("coalition", "show", file)
     assert "Waits for the signature of" in shown.output
-    refused = comity("coalition", "join", file, "--home", place / drafter, "--json", status=1)
+    join = ("coalition", "join", file, "--home")
+    refused = comity(*join, place / drafter, "--json", status=1)
     assert refused.json["error"]["code"] == "epoch_unsigned"
     assert f"epoch 0 is not in force: {', '.join(sorted(others))} have not signed it" in refused.errors
     for member in others:
@@ -212,22 +213,11 @@ def test_a_coalition_from_nothing(place: Path) -> None:
     assert said["complete"]
     assert "It is complete" in comity("coalition", "show", file).output
     fingerprint = said["fingerprint"]
-    wrong = comity("coalition", "join", file, "--home", place / drafter, "--fingerprint", "0" * 64, status=1)
+    wrong = comity(*join, place / drafter, "--fingerprint", "0" * 64, status=1)
     assert "do not join" in wrong.errors
     assert not (place / drafter / "roots.toml").exists()
     for member in FOUR:
-        joined = comity(
-            *(
-                "coalition",
-                "join",
-                file,
-                "--home",
-                place / member,
-                "--fingerprint",
-                fingerprint[:32],
-                "--json",
-            )
-        ).json
+        joined = comity(*join, place / member, "--fingerprint", fingerprint[:32], "--json").json
         assert joined["node_told"] is False
     pins = {(place / member / "roots.toml").read_text() for member in FOUR}
     assert len(pins) == 1
@@ -315,14 +305,10 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
 
     assert "assets" in delegate("--asset", "pooled", "--purpose", "care", status=2).errors
     assert "purposes" in delegate("--asset", "released", status=2).errors
-    assert (
-        "actions"
-        in delegate("--asset", "released", "--purpose", "care", "--action", "approve", status=2).errors
-    )
-    assert "delegations" in delegate(
-        "--asset", "released", "--purpose", "care", "--delegations", "1", status=2
-    ).errors  # fmt: skip
-    delegate("--asset", "released", "--purpose", "care", "--days", "400", status=0)
+    within = ("--asset", "released", "--purpose", "care")
+    assert "actions" in delegate(*within, "--action", "approve", status=2).errors
+    assert "delegations" in delegate(*within, "--delegations", "1", status=2).errors
+    delegate(*within, "--days", "400", status=0)
     record = decode_record(below.read_bytes())
     narrowed: Any = decode_body(record)
     assert record.header.authority == decode_record(above.read_bytes()).id
@@ -368,23 +354,8 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
 def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], said: str) -> None:
     home = found(place, (NORTH,))[NORTH].path
     out = place / "c.bin"
-    done = comity(
-        *(
-            "credential",
-            "issue",
-            "--subject",
-            "node/n1",
-            "--class",
-            "agent",
-            "--home",
-            home,
-            "--out",
-            out,
-            *words,
-        ),
-        status=2,
-    )
-    assert said in done.errors
+    issue = ("credential", "issue", "--subject", "node/n1", "--class", "agent")
+    assert said in comity(*issue, "--home", home, "--out", out, *words, status=2).errors
     assert not out.exists()
 
 
@@ -434,25 +405,12 @@ def test_an_encrypted_key_takes_its_passphrase_from_a_file(place: Path) -> None:
         hand_of(home), CredentialOptions("operator/1", "person", ("agent",), public=companion(key))
     )
     (place / "c.bin").write_bytes(credential.encoded())
-    words = (
-        "ticket",
-        "--key",
-        key,
-        "--credential",
-        place / "c.bin",
-        "--run",
-        "r",
-        "--job",
-        "j",
-        "--asset",
-        "x",
-    )
-    assert "--passphrase-file" in comity(*words, "--out", place / "t.bin", status=2).errors
-    comity(*words, "--out", place / "t.bin", "--passphrase-file", secret)
+    holder = ("--key", key, "--credential", place / "c.bin")
+    words = ("ticket", *holder, "--run", "r", "--job", "j", "--asset", "x", "--out", place / "t.bin")
+    assert "--passphrase-file" in comity(*words, status=2).errors
+    comity(*words, "--passphrase-file", secret)
     secret.chmod(0o644)
-    assert (
-        "chmod 600" in comity(*words, "--out", place / "t.bin", "--passphrase-file", secret, status=2).errors
-    )
+    assert "chmod 600" in comity(*words, "--passphrase-file", secret, status=2).errors
 
 
 # Verifying

@@ -12,13 +12,12 @@ from typing import Any
 
 import msgspec
 import pytest
-import trio
 
 from api_calls import equip, make, released, solo, step, submit
+from audited import CONTEXT, run
 from comity.node.cli.decisions.intent_words import because, columns_of
 from comity.node.client import (
     ActuationForm,
-    ContextForm,
     InputForm,
     OutputForm,
     StartForm,
@@ -28,20 +27,14 @@ from comity.node.client import (
 from comity.protocol.bodies.governance import AuthorityClass, Purpose
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
-from command_line import Said, comity
+from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, inhabited
 from waiting import Wait
 from world import INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 
 pytestmark = pytest.mark.slow_file
 
-DIGEST = sha256(b"measured").hex()
-CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
-
-
-async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
-    """A command at the home of a node that runs."""
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
+AUTOMATION = ("credential", "issue", "--subject", "node/n2", "--kind", "automation", "--node-key")
 
 
 async def told(house: RunningHouse, *words: object, status: int | None = 0) -> Any:
@@ -50,6 +43,12 @@ async def told(house: RunningHouse, *words: object, status: int | None = 0) -> A
 
 def measured(output: str, *inputs: str, **changes: Any) -> StepForm:
     return step(output, *inputs, context=CONTEXT, purpose="survival_study", **changes)
+
+
+@pytest.fixture
+async def house(place: Path) -> AsyncGenerator[RunningHouse]:
+    async with solo(place) as running:
+        yield running
 
 
 @asynccontextmanager
@@ -96,48 +95,37 @@ async def fill(house: RunningHouse, answer: StepAnswer, partition: str) -> None:
 # Explaining
 
 
-async def test_an_explanation_agrees_with_the_step(place: Path) -> None:
+async def test_an_explanation_agrees_with_the_step(house):
     """The example of the help: nothing is measured by the command, and the step's own context is supposed."""
-    async with solo(place) as house:
-        await make(house, await submit(house, measured("patients")), b"patients")
-        words = (
-            "intent",
-            "explain",
-            "--asset",
-            "released",
-            "--input",
-            "patients",
-            "--purpose",
-            "survival_study",
-        )
-        explained = await told(house, *words)
-        answer = await submit(house, measured("released", "patients"))
-        assert (explained["outcome"], explained["tier"]) == (answer.outcome, 1) == ("restrict", 1)
-        assert [each["columns"] for each in explained["outputs"]] == [each.columns for each in answer.outputs]
-        assert "assuming a context of tier 1" in (await run(house, *words)).output
-        lower = await told(house, *words, "--tier", "0", status=1)
-        assert lower["outcome"] == "defer"
-        assert "trust_slope" in [each["code"] for each in lower["causes"]]
-        guarded = ("intent", "explain", "--asset", "guarded", "--purpose", "care")
-        assert (await told(house, *guarded))["outcome"] == "execute"
-        (partition,) = (await told(house, *guarded[:3], "guarded@2026-01", *guarded[4:]))["outputs"]
-        assert (partition["asset"], partition["partition"]) == (f"{NORTH}/guarded", "2026-01")
-        lifted = await told(house, *guarded, "--tier", "0", status=1)
-        assert [[need["code"] for need in lift] for lift in lifted["lifts"]] == [["tier"]]
-        text = (await run(house, *guarded, "--tier", "0", status=1)).output
-        assert text.count("an execution context of tier 1 or above") == 1
-        assert "with that, the step would run" in text
+    await make(house, await submit(house, measured("patients")), b"patients")
+    words = ("intent", "explain", "--asset", "released", "--input", "patients", "--purpose", "survival_study")
+    explained = await told(house, *words)
+    answer = await submit(house, measured("released", "patients"))
+    assert (explained["outcome"], explained["tier"]) == (answer.outcome, 1) == ("restrict", 1)
+    assert [each["columns"] for each in explained["outputs"]] == [each.columns for each in answer.outputs]
+    assert "assuming a context of tier 1" in (await run(house, *words)).output
+    lower = await told(house, *words, "--tier", "0", status=1)
+    assert lower["outcome"] == "defer"
+    assert "trust_slope" in [each["code"] for each in lower["causes"]]
+    guarded = ("intent", "explain", "--asset", "guarded", "--purpose", "care")
+    assert (await told(house, *guarded))["outcome"] == "execute"
+    (partition,) = (await told(house, *guarded[:3], "guarded@2026-01", *guarded[4:]))["outputs"]
+    assert (partition["asset"], partition["partition"]) == (f"{NORTH}/guarded", "2026-01")
+    lifted = await told(house, *guarded, "--tier", "0", status=1)
+    assert [[need["code"] for need in lift] for lift in lifted["lifts"]] == [["tier"]]
+    text = (await run(house, *guarded, "--tier", "0", status=1)).output
+    assert text.count("an execution context of tier 1 or above") == 1
+    assert "with that, the step would run" in text
 
 
-async def test_a_purpose_that_no_policy_names_is_refused(place: Path) -> None:
+async def test_a_purpose_that_no_policy_names_is_refused(house):
     """Rules that restrict a purpose would not apply to a misspelt one."""
-    async with solo(place) as house:
-        words = ("intent", "explain", "--asset", "plain/a", "--purpose")
-        slip = await run(house, *words, "survival_studdy", status=1)
-        assert "no policy names the purpose survival_studdy: did you mean survival_study?" in slip.errors
-        assert (await told(house, *words, "survival_study"))["warnings"] == []
-        await equip(house, purposes=("audit",))
-        assert "warning" not in (await run(house, *words, "audit")).errors
+    words = ("intent", "explain", "--asset", "plain/a", "--purpose")
+    slip = await run(house, *words, "survival_studdy", status=1)
+    assert "no policy names the purpose survival_studdy: did you mean survival_study?" in slip.errors
+    assert (await told(house, *words, "survival_study"))["warnings"] == []
+    await equip(house, purposes=("audit",))
+    assert "warning" not in (await run(house, *words, "audit")).errors
 
 
 @pytest.mark.quick
@@ -164,49 +152,47 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         assert (await told(house, *from_file, "--apart"))["way"] == "dry_run"
 
 
-async def test_an_explanation_reads_partitions_as_the_step_does(place: Path) -> None:
-    async with solo(place) as house:
-        for key in ("2026-01-01", "2026-01-02"):
-            await make_partition(house, "plain/by_day", key)
-        inputs = [InputForm("plain/by_day", key) for key in ("2026-01-01", "2026-01-02")]
-        answer = await submit(house, measured("plain/report", inputs=inputs))
-        assert answer.outcome == "execute"
-        words = ("intent", "explain", "--asset", "plain/report", "--purpose", "survival_study", "--input")
-        assert (await told(house, *words, "plain/by_day"))["outcome"] == "execute"
-        assert (await told(house, *words, "plain/by_day@2026-01-02"))["outcome"] == "execute"
-        listed = await run(house, "lineage", "show", "plain/by_day", "--limit", "1")
-        assert "name one with --partition KEY" in listed.errors
-        # A step that reads several partitions gets those that were made.
-        several = [*inputs, InputForm("plain/by_day", "2026-01-03")]
-        assert (await submit(house, measured("plain/report", inputs=several))).intent == answer.intent
-        missing = await run(house, *words, "plain/by_day@2026-01-03", status=1)
-        assert "partition '2026-01-03'" in missing.output
-        assert "known partitions are '2026-01-01', '2026-01-02'" in missing.output
+async def test_an_explanation_reads_partitions_as_the_step_does(house):
+    for key in ("2026-01-01", "2026-01-02"):
+        await make_partition(house, "plain/by_day", key)
+    inputs = [InputForm("plain/by_day", key) for key in ("2026-01-01", "2026-01-02")]
+    answer = await submit(house, measured("plain/report", inputs=inputs))
+    assert answer.outcome == "execute"
+    words = ("intent", "explain", "--asset", "plain/report", "--purpose", "survival_study", "--input")
+    assert (await told(house, *words, "plain/by_day"))["outcome"] == "execute"
+    assert (await told(house, *words, "plain/by_day@2026-01-02"))["outcome"] == "execute"
+    listed = await run(house, "lineage", "show", "plain/by_day", "--limit", "1")
+    assert "name one with --partition KEY" in listed.errors
+    # A step that reads several partitions gets those that were made.
+    several = [*inputs, InputForm("plain/by_day", "2026-01-03")]
+    assert (await submit(house, measured("plain/report", inputs=several))).intent == answer.intent
+    missing = await run(house, *words, "plain/by_day@2026-01-03", status=1)
+    assert "partition '2026-01-03'" in missing.output
+    assert "known partitions are '2026-01-01', '2026-01-02'" in missing.output
 
 
-async def test_an_explanation_takes_run_and_job_of_the_ticket(place: Path) -> None:
-    async with solo(place) as house:
-        key, credential = await operator(house, place)
-        ticket = place / "t.bin"
-        words = ("ticket", "--key", key, "--credential", credential[:16], "--run", "r7", "--job", "study")
-        await run(house, *words, "--asset", "plain/a", "--out", ticket)
-        again = await run(house, *words, "--asset", "plain/a", "--out", ticket, status=2)
-        assert "t.bin" in again.errors
-        asked = ("intent", "explain", "--asset", "plain/a", "--purpose", "care", "--ticket", ticket)
-        assert (await told(house, *asked))["outcome"] == "execute"
-        refused = await told(house, *asked, "--run", "r8", status=1)
-        assert [each["code"] for each in refused["causes"]] == ["ticket_bound"]
-        beyond = (*words, "--asset", "released", "--out", place / "u.bin")
-        outside = await run(house, *beyond, "--strict", status=2)
-        assert "only covers" in outside.errors
-        assert not (place / "u.bin").exists()
-        (warning,) = (await told(house, *beyond))["warnings"]
-        assert "only covers" in warning
-        foreign = await run(
-            *(house, *words, "--asset", "plain/a", "--purpose", "x", "--out", place / "v.bin", "--strict"),
-            status=2,
-        )
-        assert "is only for care" in foreign.errors
+async def test_an_explanation_takes_run_and_job_of_the_ticket(place, house):
+    key, credential = await operator(house, place)
+    ticket = place / "t.bin"
+    words = ("ticket", "--key", key, "--credential", credential[:16], "--run", "r7", "--job", "study")
+    await run(house, *words, "--asset", "plain/a", "--out", ticket)
+    again = await run(house, *words, "--asset", "plain/a", "--out", ticket, status=2)
+    assert "t.bin" in again.errors
+    asked = ("intent", "explain", "--asset", "plain/a", "--purpose", "care", "--ticket", ticket)
+    assert (await told(house, *asked))["outcome"] == "execute"
+    refused = await told(house, *asked, "--run", "r8", status=1)
+    assert [each["code"] for each in refused["causes"]] == ["ticket_bound"]
+    beyond = (*words, "--asset", "released", "--out", place / "u.bin")
+    outside = await run(house, *beyond, "--strict", status=2)
+    assert "only covers" in outside.errors
+    assert not (place / "u.bin").exists()
+    (warning,) = (await told(house, *beyond))["warnings"]
+    assert "only covers" in warning
+    foreign = await run(
+        *(house, *words, "--asset", "plain/a", "--purpose", "x", "--out", place / "v.bin", "--strict"),
+        status=2,
+    )
+    assert "is only for care" in foreign.errors
 
 
 async def operator(house: RunningHouse, place: Path, **changes: str) -> tuple[Path, str]:
@@ -221,6 +207,11 @@ async def operator(house: RunningHouse, place: Path, **changes: str) -> tuple[Pa
         *("--asset", changes.get("asset", "plain/**"), "--purpose", changes.get("purpose", "care")),
     )
     return key, said["credential"]
+
+
+async def approver(house: RunningHouse, place: Path, class_: str) -> tuple[Path, str]:
+    rights = {"action": "approve", "asset": "*/pooled", "purpose": "survival_study"}
+    return await operator(house, place, class_=class_, **rights)
 
 
 async def test_without_a_purpose_the_hint_names_the_option(place: Path) -> None:
@@ -241,14 +232,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         await make(north, await submit(north, measured("patients")), b"p")
         form = measured("pooled", "patients", run="run of\u00a0 the day", wait_s=0.5)
         asked = await deferred(north, south, form)
-        key, credential = await operator(
-            south,
-            place,
-            class_="data-protection-officer",
-            action="approve",
-            asset="*/pooled",
-            purpose="survival_study",
-        )
+        key, credential = await approver(south, place, "data-protection-officer")
         # What awaits this organization's people is found at their own node.
         waiting = await run(south, "waiting")
         assert f"of {NORTH}, for your people's approval" in waiting.output
@@ -292,18 +276,8 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
         key, credential = await operator(south, place, class_="data-protection-officer")
-        said = await told(
-            south,
-            "approve",
-            asked.intent,
-            "--key",
-            key,
-            "--credential",
-            credential,
-            "--yes",
-            "--out",
-            place / "a",
-        )
+        words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
+        said = await told(south, *words, "--out", place / "a")
         assert "does not allow approvals" in said["notes"][0]
         assert "issue one with --action approve" in said["notes"][0]
         assert f"does not cover {NORTH}/pooled" in said["notes"][1]
@@ -313,9 +287,7 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
 async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
     async with two(place) as (north, south):
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
-        key, credential = await operator(
-            south, place, class_="data-steward", action="approve", asset="*/pooled", purpose="survival_study"
-        )
+        key, credential = await approver(south, place, "data-steward")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await run(south, *words, status=1)
         assert "It changes nothing: wanted is somebody who holds data-protection-officer" in said.output
@@ -341,9 +313,7 @@ async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within
         north, south = houses[NORTH], houses[SOUTH]
         await equip(north)
         asked = await deferred(north, south, measured("pooled", wait_s=0.5))
-        key, credential = await operator(
-            south, place, class_="deputy", action="approve", asset="*/pooled", purpose="survival_study"
-        )
+        key, credential = await approver(south, place, "deputy")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         assert "Declined: " in (await run(south, *words, "--decline", "not yet")).output
         await until_printed(north, "declined by", "waiting")
@@ -354,179 +324,156 @@ async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within
 # Ids, partitions
 
 
-async def test_short_ids_work_wherever_an_id_is_taken(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        lineage = await told(house, "lineage", "show", "released")
-        assert (await told(house, "lineage", "show", lineage["target"][:16])) == lineage
-        assert "restrict: permit" in (await run(house, "lineage", "show", "released")).output
-        assert "withheld columns: inst, time" not in (await run(house, "lineage", "show", "released")).output
-        assert "withheld columns: " in (await run(house, "lineage", "show", "released")).output
-        (first, *_) = lineage["actuations"]
-        for name in ("permit", "intent", "actuation"):
-            said = await told(house, "record", "show", first[name][:12])
-            assert said["id"] == first[name]
-        for words in (("decision", "show"), ("decision", "show", "--working")):
-            wrong = await run(house, *words, first["actuation"], status=1)
-            assert "is of kind actuation, but a decision" in wrong.errors
-        unknown = await run(house, "record", "show", "0" * 12, status=2)
-        assert "holds no record whose id begins with 000000000000" in unknown.errors
-        bundle = place / "b.bundle"
-        said = await told(house, "lineage", "export", first["permit"][:10], "--out", bundle)
-        assert said["targets"] == [first["permit"]]
+async def test_short_ids_work_wherever_an_id_is_taken(place, house):
+    await released(house)
+    lineage = await told(house, "lineage", "show", "released")
+    assert (await told(house, "lineage", "show", lineage["target"][:16])) == lineage
+    assert "restrict: permit" in (await run(house, "lineage", "show", "released")).output
+    assert "withheld columns: inst, time" not in (await run(house, "lineage", "show", "released")).output
+    assert "withheld columns: " in (await run(house, "lineage", "show", "released")).output
+    (first, *_) = lineage["actuations"]
+    for name in ("permit", "intent", "actuation"):
+        said = await told(house, "record", "show", first[name][:12])
+        assert said["id"] == first[name]
+    for words in (("decision", "show"), ("decision", "show", "--working")):
+        wrong = await run(house, *words, first["actuation"], status=1)
+        assert "is of kind actuation, but a decision" in wrong.errors
+    unknown = await run(house, "record", "show", "0" * 12, status=2)
+    assert "holds no record whose id begins with 000000000000" in unknown.errors
+    bundle = place / "b.bundle"
+    said = await told(house, "lineage", "export", first["permit"][:10], "--out", bundle)
+    assert said["targets"] == [first["permit"]]
 
 
 @pytest.mark.quick
-async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_device(place: Path) -> None:
-    async with solo(place) as house:
-        await make_partition(house, "plain/by_day", "2026-01-01")
-        out, pipe = place / "notes.txt", place / "pipe"
-        out.write_text("mine")
-        os.mkfifo(pipe)
-        words = ("lineage", "export", "plain/by_day", "--out")
-        assert "repeat the command with --force" in (await run(house, *words, out, status=2)).errors
-        assert out.read_text() == "mine"
-        assert "not a file" in (await run(house, *words, pipe, "--force", status=2)).errors
-        assert pipe.is_fifo()
-        assert (await told(house, *words, out, "--force"))["bytes"] == out.stat().st_size
-        printed = (await run(house, *words, out, "--force")).output.partition("To verify it: comity ")[2]
-        comity(*shlex.split(printed.partition("\n")[0]))
+async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_device(place, house):
+    await make_partition(house, "plain/by_day", "2026-01-01")
+    out, pipe = place / "notes.txt", place / "pipe"
+    out.write_text("mine")
+    os.mkfifo(pipe)
+    words = ("lineage", "export", "plain/by_day", "--out")
+    assert "repeat the command with --force" in (await run(house, *words, out, status=2)).errors
+    assert out.read_text() == "mine"
+    assert "not a file" in (await run(house, *words, pipe, "--force", status=2)).errors
+    assert pipe.is_fifo()
+    assert (await told(house, *words, out, "--force"))["bytes"] == out.stat().st_size
+    printed = (await run(house, *words, out, "--force")).output.partition("To verify it: comity ")[2]
+    comity(*shlex.split(printed.partition("\n")[0]))
 
 
 @pytest.mark.quick
-async def test_several_partitions_are_listed_and_none_is_chosen(place: Path) -> None:
-    async with solo(place) as house:
-        for key in ("2026-01-01", "2026-01-02"):
-            await make_partition(house, "plain/by_day", key)
-        listed = await told(house, "lineage", "show", "plain/by_day")
-        assert [each["partition"] for each in listed["partitions"]] == ["2026-01-01", "2026-01-02"]
-        assert "2026-01-02" in (await run(house, "lineage", "show", "plain/by_day")).output
-        one = await told(house, "lineage", "show", "plain/by_day", "--partition", "2026-01-02")
-        assert one["partition"] == "2026-01-02"
-        out = place / "b.bundle"
-        said = await told(house, "lineage", "export", "plain/by_day", "--out", out, status=1)
-        assert said["error"]["code"] == "partition_missing"
-        assert "'2026-01-01', '2026-01-02'" in said["error"]["message"]
-        assert not out.exists()
-        words = ("lineage", "export", "plain/by_day", "--out", out, "--force", "--partition")
-        assert "partition 2026-01-02" in (await run(house, *words, "2026-01-02")).output
-        absent = await run(house, *words, "2026-01-03", status=1)
-        assert "nothing of the partition '2026-01-03'" in absent.errors
-        for listing in ("intent", "decision"):
-            text = (await run(house, listing, "list")).output
-            assert "plain/by_day@2026-01-01" in text
-            assert "plain/by_day@2026-01-02" in text
+async def test_several_partitions_are_listed_and_none_is_chosen(place, house):
+    for key in ("2026-01-01", "2026-01-02"):
+        await make_partition(house, "plain/by_day", key)
+    listed = await told(house, "lineage", "show", "plain/by_day")
+    assert [each["partition"] for each in listed["partitions"]] == ["2026-01-01", "2026-01-02"]
+    assert "2026-01-02" in (await run(house, "lineage", "show", "plain/by_day")).output
+    one = await told(house, "lineage", "show", "plain/by_day", "--partition", "2026-01-02")
+    assert one["partition"] == "2026-01-02"
+    out = place / "b.bundle"
+    said = await told(house, "lineage", "export", "plain/by_day", "--out", out, status=1)
+    assert said["error"]["code"] == "partition_missing"
+    assert "'2026-01-01', '2026-01-02'" in said["error"]["message"]
+    assert not out.exists()
+    words = ("lineage", "export", "plain/by_day", "--out", out, "--force", "--partition")
+    assert "partition 2026-01-02" in (await run(house, *words, "2026-01-02")).output
+    absent = await run(house, *words, "2026-01-03", status=1)
+    assert "nothing of the partition '2026-01-03'" in absent.errors
+    for listing in ("intent", "decision"):
+        text = (await run(house, listing, "list")).output
+        assert "plain/by_day@2026-01-01" in text
+        assert "plain/by_day@2026-01-02" in text
 
 
 # Names that nobody published
 
 
-async def test_names_that_nobody_published_are_warned_of(place: Path) -> None:
-    async with solo(place) as house:
-        issue = ("credential", "issue", "--subject", "node/n2", "--kind", "automation", "--node-key")
-        typo = (*issue, "--class", "data-stewart", "--purpose", "survival_stdy", "--asset", "relesed")
-        refused = await run(house, *typo, "--strict", status=2)
-        said = await run(house, *typo)
-        for text in (refused.errors, said.errors):
-            for near in ("data-steward?", "survival_study?", "released?"):
-                assert f"did you mean {near}" in text
-        assert "for survival_stdy only" in said.output
-        rows = await told(house, "credential", "list")
-        assert sum(bool(row["classes_unknown"]) for row in rows) == 1
-        # The node goes on under the one that counts.
-        assert (await submit(house, step("plain/a"))).outcome == "execute"
-        sound = await told(
-            house, *issue, "--class", "data-steward", "--purpose", "care", "--asset", "released"
-        )
-        assert sound["warnings"] == []
-        renew = (*issue, "--class", "data-steward", "--previous", sound["credential"])
-        wider = (await run(house, *renew)).errors
-        assert "To keep the limit, add --purpose care\n" in wider
-        assert f"To keep the limit, add --asset {NORTH}/released\n" in wider
-        assert wider.count("warning") == 2
-        assert (await run(house, *renew, "--purpose", "care", "--asset", "released")).errors == ""
-        consent = await run(house, "owner-policy", "publish", "--consent", "relased=standing:30")
-        assert "did you mean released?" in consent.errors
-        assert "every other class is live" in consent.output
-        for words, part in (
-            (("--asset", "nosuch.example/foo"), "no member nosuch.example"),
-            (("--asset", f"{NORTH}/relased"), "did you mean released?"),
-            (("--asset", "released"), f"read as {NORTH}/released"),
-            (("--asset", f"{NORTH}/released", "--purpose", "survival_stdy"), "did you mean survival_study?"),
-        ):
-            said = await run(house, "transition", "publish", *words, "--strict", status=2)
-            assert part in said.errors
-            assert part in (await run(house, "transition", "publish", *words)).errors
-        assert (await run(house, "transition", "publish", "--asset", "**", "--strict")).errors == ""
+async def test_names_that_nobody_published_are_warned_of(house):
+    typo = (*AUTOMATION, "--class", "data-stewart", "--purpose", "survival_stdy", "--asset", "relesed")
+    refused = await run(house, *typo, "--strict", status=2)
+    said = await run(house, *typo)
+    for text in (refused.errors, said.errors):
+        for near in ("data-steward?", "survival_study?", "released?"):
+            assert f"did you mean {near}" in text
+    assert "for survival_stdy only" in said.output
+    rows = await told(house, "credential", "list")
+    assert sum(bool(row["classes_unknown"]) for row in rows) == 1
+    # The node goes on under the one that counts.
+    assert (await submit(house, step("plain/a"))).outcome == "execute"
+    sound = await told(
+        house, *AUTOMATION, "--class", "data-steward", "--purpose", "care", "--asset", "released"
+    )
+    assert sound["warnings"] == []
+    renew = (*AUTOMATION, "--class", "data-steward", "--previous", sound["credential"])
+    wider = (await run(house, *renew)).errors
+    assert "To keep the limit, add --purpose care\n" in wider
+    assert f"To keep the limit, add --asset {NORTH}/released\n" in wider
+    assert wider.count("warning") == 2
+    assert (await run(house, *renew, "--purpose", "care", "--asset", "released")).errors == ""
+    consent = await run(house, "owner-policy", "publish", "--consent", "relased=standing:30")
+    assert "did you mean released?" in consent.errors
+    assert "every other class is live" in consent.output
+    for words, part in (
+        (("--asset", "nosuch.example/foo"), "no member nosuch.example"),
+        (("--asset", f"{NORTH}/relased"), "did you mean released?"),
+        (("--asset", "released"), f"read as {NORTH}/released"),
+        (("--asset", f"{NORTH}/released", "--purpose", "survival_stdy"), "did you mean survival_study?"),
+    ):
+        said = await run(house, "transition", "publish", *words, "--strict", status=2)
+        assert part in said.errors
+        assert part in (await run(house, "transition", "publish", *words)).errors
+    assert (await run(house, "transition", "publish", "--asset", "**", "--strict")).errors == ""
 
 
 @pytest.mark.quick
 def test_names_are_known_without_a_node(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH].path
-    said = comity(
-        *(
-            "credential",
-            "issue",
-            "--subject",
-            "node/n2",
-            "--kind",
-            "automation",
-            "--node-key",
-            "--home",
-            home,
-        ),
-        *("--class", "data-stewart", "--out", place / "c.bin", "--json"),
-    )
+    said = comity(*AUTOMATION, "--home", home, "--class", "data-stewart", "--out", place / "c.bin", "--json")
     assert "did you mean data-steward?" in said.errors
     assert len(said.json["warnings"]) == 1
 
 
-async def test_transitions_are_listed_and_taken_back(place: Path) -> None:
-    async with solo(place) as house:
-        said = await told(house, "transition", "publish", "--asset", f"{NORTH}/released", "--purpose", "care")
-        (row,) = await told(house, "transition", "list")
-        assert (row["transition"], row["state"], row["purpose"]) == (said["record"], "in force", "care")
-        assert f"{NORTH}/released" in (await run(house, "transition", "list")).output
-        await run(house, "transition", "withdraw", said["record"][:12])
-        (row,) = await told(house, "transition", "list")
-        assert row["state"] == "revoked"
-        (credential,) = await told(house, "credential", "list")
-        wrong = await run(house, "transition", "withdraw", credential["credential"], status=2)
-        assert "and this command revokes a transition" in wrong.errors
+async def test_transitions_are_listed_and_taken_back(house):
+    said = await told(house, "transition", "publish", "--asset", f"{NORTH}/released", "--purpose", "care")
+    (row,) = await told(house, "transition", "list")
+    assert (row["transition"], row["state"], row["purpose"]) == (said["record"], "in force", "care")
+    assert f"{NORTH}/released" in (await run(house, "transition", "list")).output
+    await run(house, "transition", "withdraw", said["record"][:12])
+    (row,) = await told(house, "transition", "list")
+    assert row["state"] == "revoked"
+    (credential,) = await told(house, "credential", "list")
+    wrong = await run(house, "transition", "withdraw", credential["credential"], status=2)
+    assert "and this command revokes a transition" in wrong.errors
 
 
-async def test_a_revocation_says_whose_and_what_is_left(place: Path) -> None:
-    async with solo(place) as house:
-        newer = await told(
-            house,
-            *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
-            *("--class", "data-steward"),
-        )
-        (older,) = {row["credential"] for row in await told(house, "credential", "list")} - {
-            newer["credential"]
-        }
-        said = await run(house, "credential", "revoke", newer["credential"][:16])
-        assert f"of spiffe://{NORTH}/node/n1" in said.output
-        assert f"the newest credential that is left: {older[:16]}" in said.output
-        assert "revoked before" in (await run(house, "credential", "revoke", newer["credential"])).output
-        last = await run(house, "credential", "revoke", older[:8])
-        assert "no other credential for runs without a ticket" in last.output
+async def test_a_revocation_says_whose_and_what_is_left(house):
+    newer = await told(
+        house,
+        *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
+        *("--class", "data-steward"),
+    )
+    (older,) = {row["credential"] for row in await told(house, "credential", "list")} - {newer["credential"]}
+    said = await run(house, "credential", "revoke", newer["credential"][:16])
+    assert f"of spiffe://{NORTH}/node/n1" in said.output
+    assert f"the newest credential that is left: {older[:16]}" in said.output
+    assert "revoked before" in (await run(house, "credential", "revoke", newer["credential"])).output
+    last = await run(house, "credential", "revoke", older[:8])
+    assert "no other credential for runs without a ticket" in last.output
 
 
-async def test_a_refusal_is_told_from_a_restriction(place: Path) -> None:
+async def test_a_refusal_is_told_from_a_restriction(house):
     """A rule that withholds columns is no reason why an intent was refused."""
-    async with solo(place) as house:
-        await equip(house, assets=("plain/**",))
-        answer = await submit(house, step("released", purpose="survival_study"))
-        assert answer.outcome == "refuse"
-        assert [cause.code for cause in answer.causes] == ["credential_bound"]
-        explained = await house.ask(lambda client: client.explain(step("released", purpose="survival_study")))
-        assert [cause.code for cause in explained.causes] == ["credential_bound"]
-        for words in (("decision", "show"), ("why",)):
-            text = (await run(house, *words, answer.intent[:12])).output
-            assert "because the credential of" in text
-            assert "moreover restricted: the rule quasi-identifiers says quasi_identifier" in text
-            assert "because the rule quasi-identifiers" not in text
+    await equip(house, assets=("plain/**",))
+    answer = await submit(house, step("released", purpose="survival_study"))
+    assert answer.outcome == "refuse"
+    assert [cause.code for cause in answer.causes] == ["credential_bound"]
+    explained = await house.ask(lambda client: client.explain(step("released", purpose="survival_study")))
+    assert [cause.code for cause in explained.causes] == ["credential_bound"]
+    for words in (("decision", "show"), ("why",)):
+        text = (await run(house, *words, answer.intent[:12])).output
+        assert "because the credential of" in text
+        assert "moreover restricted: the rule quasi-identifiers says quasi_identifier" in text
+        assert "because the rule quasi-identifiers" not in text
 
 
 async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> None:
@@ -591,20 +538,7 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
 def test_a_record_of_a_file_needs_no_node(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH].path
     out = place / "c.bin"
-    comity(
-        *(
-            "credential",
-            "issue",
-            "--subject",
-            "node/n2",
-            "--kind",
-            "automation",
-            "--node-key",
-            "--home",
-            home,
-        ),
-        *("--class", "agent", "--out", out),
-    )
+    comity(*AUTOMATION, "--home", home, "--class", "agent", "--out", out)
     said = comity("record", "show", out, "--json", "--home", home).json
     assert said["id"] == decode_record(out.read_bytes()).id.hex()
     assert INSTITUTE not in said["body"]["assets"]

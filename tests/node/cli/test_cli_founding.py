@@ -30,6 +30,11 @@ def homes(place: Path) -> dict[str, Home]:
     return {member: make_member(place, member, listen="127.0.0.1:4001") for member in (NORTH, SOUTH)}
 
 
+@pytest.fixture(scope="module")
+def story() -> Pooled:
+    return Pooled.told()
+
+
 def draft(place: Path, homes: dict[str, Home], *words: object, status: int = 0) -> Said:
     return comity(
         *("coalition", "new", "--name", "study", "--home", homes[NORTH].path),
@@ -286,13 +291,12 @@ def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str
 
 def test_a_failed_join_changes_nothing(place: Path, homes: dict[str, Home]) -> None:
     file = founded(place, homes)
-    edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
+    following = next_epoch(place, homes)
     north, south = homes.values()
-    comity("policy", "publish", place / "site/policy.toml", "--home", north.path, "--out", place / "n.toml")
-    comity("coalition", "sign", place / "n.toml", "--home", south.path)
+    comity("coalition", "sign", following, "--home", south.path)
     before = (north.coalition.read_bytes(), north.roots.read_bytes())
     north.token("operator").unlink()
-    comity("coalition", "join", place / "n.toml", "--home", north.path, status=2)
+    comity("coalition", "join", following, "--home", north.path, status=2)
     assert (north.coalition.read_bytes(), north.roots.read_bytes()) == before
     assert not north.roots_of(1).exists()
     assert file.exists()
@@ -305,9 +309,7 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(place: Path, hom
     founded(place, homes)
     north, south = homes.values()
     first = north.roots.read_text()
-    edit(place / "site/policy.cedar", '@mode("restrict")', '@mode("refuse")')
-    file = place / "next.toml"
-    comity("policy", "publish", place / "site/policy.toml", "--home", north.path, "--out", file)
+    file = next_epoch(place, homes)
     comity("coalition", "sign", file, "--home", south.path)
     # What people may write differently in their copies has no part in the roots.
     edit(file, 'name = "study"', 'name = "our study"')
@@ -326,8 +328,7 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(place: Path, hom
     assert "there are 0 to 1" in refused.errors
 
 
-def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path) -> None:
-    story = Pooled.told()
+def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, story: Pooled) -> None:
     bundle, newer = tmp_path / "pool.bundle", tmp_path / "roots.toml"
     bundle.write_bytes(story.bundle().encoded())
     newer.write_text(format_roots(msgspec.structs.replace(story.roots(), epoch_number=1, epoch=b"\x01" * 32)))
@@ -339,8 +340,7 @@ def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path) -> 
     comity("verify", bundle, "--roots", earlier)
 
 
-def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path) -> None:
-    story = Pooled.told()
+def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path, story: Pooled) -> None:
     roots, file = tmp_path / "roots.toml", tmp_path / "some.bundle"
     roots.write_text(format_roots(story.roots()))
     whole = story.bundle().encoded()

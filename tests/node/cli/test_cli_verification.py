@@ -4,18 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import trio
-
 from api_calls import make, solo, step, submit
-from command_line import Said, comity
+from audited import run
 from houses import RunningHouse
 from world import NORTH
 
 A = f"{NORTH}/plain/a"
-
-
-async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
 
 
 async def versions(house: RunningHouse, *contents: bytes) -> None:

@@ -39,8 +39,8 @@ def shared() -> Iterator[dict[str, Organization]]:
 
 
 @contextmanager
-def founded() -> Generator[dict[str, Organization]]:
-    with founded_organizations() as members:
+def founded(**options: Any) -> Generator[dict[str, Organization]]:
+    with founded_organizations(**options) as members:
         for member in (NORTH, SOUTH):
             members[member].comity(
                 *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
@@ -60,10 +60,14 @@ def in_reach(organization: Organization) -> Any:
     return organization.comity("node", "status", "--until", "all", "--within", str(int(WITHIN_S)))
 
 
-def restart(organization: Organization) -> None:
-    organization.kill()
+def start(organization: Organization) -> None:
     organization.start()
     organization.ready()
+
+
+def restart(organization: Organization) -> None:
+    organization.kill()
+    start(organization)
 
 
 def made(organization: Organization, name: str) -> tuple[StepAnswer, int]:
@@ -114,8 +118,7 @@ def test_a_node_that_was_lost_goes_on_from_a_backup_and_contradicts_nothing(
     ).json
     assert [each["kind"] for each in restored["again"]] == ["credential"]
     north.comity("config", "check")
-    north.start()
-    north.ready()
+    start(north)
     in_reach(north)
     _, generation = made(north, "released")
     # Above whatever was made of it since the backup.
@@ -148,8 +151,7 @@ def test_a_stolen_key_of_a_node_counts_no_more_and_its_node_goes_on(
     said = north.comity("key", "stolen", "node", "--organization-key", key, status=3)
     assert said["error"]["code"] == "node_not_running"
     assert (north.home / "keys/node.pem").read_bytes() == stolen
-    north.start()
-    north.ready()
+    start(north)
     in_reach(north)
     # A key that was replaced a moment ago was in use until then: it is taken back, too.
     north.comity("key", "renew", "--organization-key", key)
@@ -189,8 +191,7 @@ def test_a_backup_from_before_a_theft_is_restored_without_the_stolen_key(
     assert (north.home / "keys/transport.pem").read_bytes() == stolen
     (north.home / "keys/transport.pem").unlink()
     assert north.comity("key", "lost", "node", "--organization-key", key)["unknown_to_others"]
-    north.start()
-    north.ready()
+    start(north)
     south.comity("coalition", "join", north.home / "coalition.toml")
     in_reach(north)
     made(north, "released")
@@ -227,8 +228,7 @@ def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(shared: dict[st
         assert "dropped the key that signed" in problem
     text = comity("node", "status", "--home", north.home).output
     assert f"a quorum is 3: the votes of {NORTH} do not count, so nothing can be decided." in text
-    board.start()
-    board.ready()
+    start(board)
     assert {row["state"] for row in north.comity("credential", "list", "--member", NORTH)} == {"void"}
     north.comity("key", "renew", "--organization-key", old, status=2)
     done = north.comity("key", "renew", "--organization-key", place / "second.pem", "--again", "all")
@@ -270,12 +270,8 @@ def test_a_stolen_key_of_a_person_approves_nothing_more(shared: dict[str, Organi
 def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renewed(*, thorough: bool) -> None:
     if not thorough:
         pytest.skip("the nodes start five times: set COMITY_THOROUGH=1")
-    with founded_organizations(names=(NORTH, SOUTH)) as members:
+    with founded(names=(NORTH, SOUTH)) as members:
         north, south = members.values()
-        north.comity(
-            *("credential", "issue", "--subject", "node/n1", "--kind", "automation", "--node-key"),
-            *("--class", "data-steward"),
-        )
         made(north, "released")
         # A copy of a running node. A power cut afterwards is no loss.
         copy = north.home.with_name("copy")
@@ -285,14 +281,12 @@ def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renew
         north.kill(signal.SIGTERM)
         shutil.rmtree(north.home)
         subprocess.run(["cp", "-a", copy, north.home], check=True)
-        north.start()
-        north.ready()
+        start(north)
         with pytest.raises(NodeError, match="its disk was set back") as raised:
             north.step("released")
         north.kill()
         assert comity(*shlex.split(raised.value.hint.split("`")[1])[1:], "--json", status=0).json["set_back"]
-        north.start()
-        north.ready()
+        start(north)
         regained = partial(north.comity, "lineage", "show", "released")
         until(regained, lambda lineage: lineage["actuations"][0]["generation"] == lost)
         assert made(north, "released")[1] > lost

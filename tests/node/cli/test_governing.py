@@ -42,6 +42,7 @@ def proposals(member: Organization) -> list[Any]:
 
 
 def proposal(member: Organization) -> Any:
+    until(lambda: bool(proposals(member)))
     (found,) = proposals(member)
     return found
 
@@ -67,7 +68,6 @@ def test_a_coalition_goes_on_without_a_silent_member(
     north.comity("coalition", "upgrade", "--ballots", "--out", file)
     north.comity("coalition", "propose", file)
     for member in (south, institute, board):
-        until(lambda signer=member: bool(proposals(signer)))
         sign(member, copy=file if member is board else None)
     until(in_epoch(members, 1, *members))
     # The next draft builds on the coalition file, which the node writes a moment later.
@@ -80,7 +80,6 @@ def test_a_coalition_goes_on_without_a_silent_member(
     hospital.comity("coalition", "sign", file, "--yes")
     north.comity("coalition", "propose", file)
     for member in (south, institute):
-        until(lambda signer=member: bool(proposals(signer)))
         sign(member)
     until(in_epoch(members, 2, *members))
     until(lambda: HOSPITAL in (north.home / "coalition.toml").read_text())
@@ -121,7 +120,6 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     assert "Not reached in time: 4 members reachable, 5 are needed." in late
     assert f"Ask {BOARD} whether their nodes run" in late
     for member in (south, institute, hospital):
-        until(lambda signer=member: bool(proposals(signer)))
         assert proposal(member)["yours"]
         sign(member)
     until(in_epoch(members, 3, NORTH, SOUTH, INSTITUTE))
@@ -173,7 +171,6 @@ def readmit(members: dict[str, Organization], hospital: Organization, tmp_path: 
     north.comity("coalition", "propose", file)
     # With the signature of the drafter, these are the quorum of four members.
     for member in (south, institute):
-        until(lambda signer=member: bool(proposals(signer)))
         sign(member)
     until(lambda: north.comity("coalition", "show")["epoch"] == 4)
     back.comity("coalition", "join", north.home / "coalition.toml")

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
 import pytest
-import trio
 
 from answer_types import differences
 from api_calls import equip, make, solo, step, submit
+from audited import run
 from comity.node.client.answers import IntentStanding
-from command_line import comity
-from houses import RunningHouse
 from manual.reference.json import PRINTED, page
 from surface import fields_said
 
@@ -25,10 +23,6 @@ def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
         *get_args(IntentStanding),
     }
     assert all(fields_said(command) for command in PRINTED)
-
-
-async def printed(house: RunningHouse, *words: str) -> Any:
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--json", "--home", house.home.path).json)
 
 
 @pytest.mark.slow
@@ -48,7 +42,7 @@ async def test_the_commands_print_what_the_types_say(place: Path) -> None:
             ("lineage show", "plain/a"),
             ("uses", "plain/a"),
         ):
-            value = await printed(house, *command.split(), *words)
+            value = (await run(house, *command.split(), *words, "--json")).json
             rows = value if isinstance(value, list) else [value]
             assert rows
             assert [differences(PRINTED[command], row) for row in rows] == [[]] * len(rows), command

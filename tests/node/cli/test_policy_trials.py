@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
-import trio
 
 from api_calls import make, released, solo, step, submit
+from audited import run
 from comity.node.client import ActuationForm, StartForm, WithheldForm
-from command_line import comity
-from houses import RunningHouse
 from world import NORTH, SOUTH
 
 pytestmark = pytest.mark.slow
@@ -47,53 +44,46 @@ def draft(place: Path, rules: str = RULES) -> Path:
     return place / "draft.toml"
 
 
-async def said(house: RunningHouse, *words: str | Path, status: int | None = 0) -> Any:
-    def run() -> Any:
-        return comity(*words, "--home", house.home.path, status=status)
-
-    return await trio.to_thread.run_sync(run)
-
-
 async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path) -> None:
     policy = draft(place)
     explain = ("intent", "explain", "--asset", "released", "--input", "patients", "--purpose", "care")
     async with solo(place) as house:
-        assert "input_without_lineage" in (await said(house, *explain, "--json", status=1)).output
-        refused = (await said(house, *explain, "--policy", policy, "--json", status=1)).json
+        assert "input_without_lineage" in (await run(house, *explain, "--json", status=1)).output
+        refused = (await run(house, *explain, "--policy", policy, "--json", status=1)).json
         assert refused["outcome"] == "refuse"
         assert refused["inputs_supposed"] == ["clinic-north.example/patients"]
         assert [cause["rule"] for cause in refused["causes"]] == ["no-health"]
         draft(place, RULES.replace('contains("health")', 'contains("other")'))
-        explained = await said(house, *explain, "--policy", policy)
+        explained = await run(house, *explain, "--policy", policy)
         restricted = explained.output
         assert "assuming that these inputs are written first: clinic-north.example/patients" in restricted
         assert (
             "leave out groups of fewer than 10 rows by month; it counts the rows of the table" in restricted
         )
         assert "the column stays looks like a count" in explained.errors
-        misspelled = await said(house, "intent", "explain", "--asset", "relesed", "--policy", policy)
+        misspelled = await run(house, "intent", "explain", "--asset", "relesed", "--policy", policy)
         assert "No policy covers it" in misspelled.output
         assert "no asset relesed is in the draft: did you mean released?" in misspelled.errors
         # The input alone governs the step, so rules on the asset would not be asked.
-        slips = await said(house, *explain[:3], "relesed", *explain[4:], "--policy", policy)
+        slips = await run(house, *explain[:3], "relesed", *explain[4:], "--policy", policy)
         assert "no asset relesed is in the draft: did you mean released?" in slips.errors
-        unread = await said(house, *explain[:5], "pateints", "--purpose", "care", "--policy", policy)
+        unread = await run(house, *explain[:5], "pateints", "--purpose", "care", "--policy", policy)
         assert "no asset pateints is in the draft: did you mean patients?" in unread.errors
         # The policy in force stays as it was.
         assert (await submit(house, step("plain/a"))).outcome == "execute"
-        wrong = await said(house, *explain, "--taxonomy", policy, status=2)
+        wrong = await run(house, *explain, "--taxonomy", policy, status=2)
         assert "--taxonomy needs --policy" in wrong.errors
 
 
 async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> None:
     policy = draft(place)
     async with solo(place) as house:
-        nothing = await said(house, "policy", "test", policy)
+        nothing = await run(house, "policy", "test", policy)
         assert "0 past decisions judged again: 0 would have been different." in nothing.output
         await released(house)
-        for run in ("run-2", "run-3"):
-            await make(house, await submit(house, step("plain/a", run=run)), run.encode())
-        found = (await said(house, "policy", "test", policy, "--json", status=1)).json
+        for name in ("run-2", "run-3"):
+            await make(house, await submit(house, step("plain/a", run=name)), name.encode())
+        found = (await run(house, "policy", "test", policy, "--json", status=1)).json
         assert (found["judged"], found["others"], found["unjudged"]) == (4, 1, [])
         (difference,) = found["differences"]
         assert (difference["asset"], difference["decided"], difference["foreseen"]) == (
@@ -103,7 +93,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
         )
         assert "no-health" in [cause["rule"] for cause in difference["causes"]]
         assert "quasi-identifiers" in [cause["rule"] for cause in difference["causes_gone"]]
-        shown = (await said(house, "policy", "test", policy, status=1)).output
+        shown = (await run(house, "policy", "test", policy, status=1)).output
         assert "4 past decisions judged again: 1 would have been different." in shown
         assert "health_data" in shown
         # The draft has other columns.
@@ -113,8 +103,8 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
 async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
     async with solo(place) as house:
         nothing = f"No obligation has left out any rows of the tables of {NORTH}.\n"
-        assert (await said(house, "withheld")).output.startswith(nothing)
-        partners = (await said(house, "withheld", f"{SOUTH}/released")).output
+        assert (await run(house, "withheld")).output.startswith(nothing)
+        partners = (await run(house, "withheld", f"{SOUTH}/released")).output
         assert (
             partners
             == f"Only the organization that writes {SOUTH}/released knows which rows were left out of it.\n"
@@ -135,13 +125,13 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
             withheld=[WithheldForm("min_group_rows", "inst", 20, values)],
         )
         await house.ask(lambda client: client.actuate(form))
-        listed = (await said(house, "withheld", "released", "--json")).json
+        listed = (await run(house, "withheld", "released", "--json")).json
         assert listed["days"] == 30
         assert [(row["rows"], row["values"]) for row in listed["withheld"]] == [(20, values)]
-        shown = (await said(house, "withheld")).output
+        shown = (await run(house, "withheld")).output
         assert "0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 2 more" in shown
         assert "Values are kept for 30 days" in shown
-        assert (await said(house, "withheld", "patients", "--json")).json["withheld"] == []
-        assert (await said(house, "withheld", "released@2026", "--json")).json["withheld"] == []
-        others = (await said(house, "withheld", "patients")).output
+        assert (await run(house, "withheld", "patients", "--json")).json["withheld"] == []
+        assert (await run(house, "withheld", "released@2026", "--json")).json["withheld"] == []
+        others = (await run(house, "withheld", "patients")).output
         assert others.startswith("No obligation has left out any rows of patients.\n")

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import houses
 from api_calls import solo, step, submit
+from audited import run
 from comity.node.cli.membership.coalition_words import say_changes
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
@@ -127,12 +127,8 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
     async with solo(place) as house:
         await submit(house, step("plain/visits"))
 
-        async def output(*words: object) -> str:
-            said = await trio.to_thread.run_sync(comity, "policy", *words, "--home", house.home.path)
-            return said.output
-
-        drafted = await output("publish", policy, "--out", place / "next.toml")
-        for text in (await output("lint", policy), drafted):
+        drafted = (await run(house, "policy", "publish", policy, "--out", place / "next.toml")).output
+        for text in ((await run(house, "policy", "lint", policy)).output, drafted):
             assert "*/plain/vists matches no asset that the node knows" in text
             assert "did you mean */plain/visits?" in text
         assert f"{NORTH}/plain/a holds columns that this draft withholds: name" in drafted
@@ -202,32 +198,23 @@ def test_an_owners_rules_are_held_against_what_is_in_force(place: Path, homes: d
         '@id("x") @mode("refuse") @reason("r")\n'
         'forbid(principal, action == Action::"materialize", resource in DataClass::"%s");\n'
     )
-    words = (
-        "owner-policy",
-        "publish",
-        "--consent",
-        "class0=live",
-        "--rules",
-        rules,
-        "--home",
-        homes[NORTH].path,
-    )
+    options = ("--rules", rules, "--home", homes[NORTH].path, "--strict", "--out", out)
+    words = ("owner-policy", "publish", "--consent", "class0=live", *options)
     rules.write_text(forbid % "clas0")
-    said = comity(*words, "--strict", "--out", out, status=2).errors
+    said = comity(*words, status=2).errors
     assert "nothing has the name `clas0` (class0?)" in said
     # Rules that only forbid permit nothing.
     assert "no rule permits materialize, so everything is refused" in said
     assert not out.exists()
     rules.write_text(permits + forbid % "class0")
-    assert comity(*words, "--strict", "--out", out).errors == ""
+    assert comity(*words).errors == ""
 
 
 async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> None:
     async with solo(place) as house:
-        home = ("--home", house.home.path)
 
         async def errors(*words: object) -> str:
-            return await trio.to_thread.run_sync(lambda: comity(*words, *home).errors)
+            return (await run(house, *words)).errors
 
         await errors("transition", "publish", "--asset", f"{NORTH}/released")
         (row,) = await house.ask(NodeClient.transitions, "reader")
@@ -241,7 +228,6 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
 
 async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> None:
     async with solo(place) as house:
-        home = ("--home", house.home.path)
         for words, message in {
             ("decision", "list", "--class", "helth"): "did you mean health?",
             ("credential", "list", "--class", "data-stewart"): "did you mean data-steward?",
@@ -254,10 +240,9 @@ async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> Non
             ("withheld", "relesed"): "did you mean released?",
             ("decision", "list", "--class", "health", "--asset", "released", "--outcome", "refuse"): "",
         }.items():
-            errors = await trio.to_thread.run_sync(lambda asked=words: comity(*asked, *home).errors)
+            errors = (await run(house, *words)).errors
             assert message in errors if message else errors == "", words
-        words = ("intent", "list", "--outcome", "refuse", "--since", "2026-01-31", *home)
-        output = (await trio.to_thread.run_sync(lambda: comity(*words))).output
+        output = (await run(house, "intent", "list", "--outcome", "refuse", "--since", "2026-01-31")).output
         assert (
             output
             == "No intents.\nThe list has only entries that match --since 2026-01-31 --outcome refuse.\n"

@@ -7,19 +7,17 @@ import time
 from pathlib import Path
 from typing import Any
 
-import trio
-
 from api_calls import make, solo, step, submit
+from audited import run
 from comity.node.client import VerificationForm
 from comity.node.home.worker_tokens import issue, list_tokens
-from command_line import Said, comity
+from command_line import Said
 from houses import RunningHouse
 from world import NORTH
 
 
 async def typed(house: RunningHouse, *words: object, status: int = 0) -> Said:
-    call = functools.partial(comity, "preview", *words, "--home", house.home.path, status=status)
-    return await trio.to_thread.run_sync(call)
+    return await run(house, "preview", *words, status=status)
 
 
 async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Path) -> None:

@@ -6,21 +6,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
+from audited import run
 from comity.node.cli.terminal.words import when
 from comity.node.client import NotPermittedError, StartForm
 from comity.protocol.writing.envelope import decode_record
-from command_line import Said, comity
+from command_line import comity
 from houses import RunningHouse
 from page_visits import OFFICER, ask_for_pooled, pair
 from world import NORTH, SOUTH
 
 pytestmark = pytest.mark.slow
-
-
-async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
 
 
 async def approver(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from agents import Holder
 from alliances import (
     ADMITTED,
     IN_REGION,
@@ -160,18 +161,7 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     copy = ReleaseForm(carrier.make("national", "pooled").actuation, ministry.name)
     assert carrier.bridge.releasable(copy).allowed
 
-    comity("key", "new", key := here.place / "agent")
-    agent = (
-        "--subject",
-        "agent/a",
-        "--kind",
-        "agent",
-        "--public",
-        f"{key}.pub.json",
-        "--class",
-        "data-steward",
-    )
-    carrier.comity("credential", "issue", *agent, "--read", "*/regional", "--coalition", "north")
+    Holder.new(carrier, "agent").issue("--read", "*/regional", "--coalition", "north")
     in_north = b"".join(each.encoded() for each in carrier.records("north"))
     assert (b"_extracts/north1.example/regional" in in_north, b"south" in in_north) == (True, False)
     assert not any(b"north1" in each.encoded() for each in carrier.records("nation"))

@@ -51,6 +51,11 @@ def test_people_get_an_answer_without_naming_a_coalition(here: Studies) -> None:
         "== study ==",
     ]
 
+    # A draft names the internal assets that partners would decide on.
+    site = here.site("wrong", AT_HOME)
+    words = ("policy", "publish", site / "policy.toml", "--out", site / "next", "--coalition", "study")
+    assert any(each.endswith(f"sizes: {NORTH}/secret_patients.") for each in north.comity(*words)["warnings"])
+
 
 def test_a_command_that_cannot_know_lists_the_coalitions(
     here: Studies, monkeypatch: pytest.MonkeyPatch
@@ -117,17 +122,7 @@ def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: Studies) 
         assert len(north.records(name, "revocation")) >= 1
 
 
-def test_a_person_without_a_credential_in_one_coalition_is_told_so(here: Studies) -> None:
-    north, _ = clinic_and_institute(here)
-    key, (at_home,) = steward(north, "home")
-    with pytest.raises(NodeError, match="study") as raised:
-        ticketed(north, key, at_home, "first")()
-    given = {"CLASS": "data-steward", "FILE": key.with_suffix(".pub.json"), "PATTERN": "released"}
-    north.comity(*(given.get(each, each) for each in raised.value.hint.partition(": comity ")[2].split()))
-    assert ticketed(north, key, at_home, "second")().outcome in ("execute", "restrict")
-
-
-def test_an_agent_without_a_credential_in_one_coalition_gets_a_narrow_command(here: Studies) -> None:
+def test_an_agent_or_person_without_a_credential_in_one_coalition_gets_a_command(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     agent = Holder.new(north, "agent").issue("--coalition", "home")
     with pytest.raises(NodeError, match="study") as raised:
@@ -140,6 +135,13 @@ def test_an_agent_without_a_credential_in_one_coalition_gets_a_narrow_command(he
         [f"{NORTH}/released"],
         [],
     )
+
+    key, (at_home,) = steward(north, "home")
+    with pytest.raises(NodeError, match="study") as raised:
+        ticketed(north, key, at_home, "first")()
+    given = {"CLASS": "data-steward", "FILE": key.with_suffix(".pub.json"), "PATTERN": "released"}
+    north.comity(*(given.get(each, each) for each in raised.value.hint.partition(": comity ")[2].split()))
+    assert ticketed(north, key, at_home, "second")().outcome in ("execute", "restrict")
 
 
 @pytest.mark.quick
@@ -295,12 +297,3 @@ def test_a_preview_begins_and_ends_in_every_coalition(here: Studies) -> None:
     assert north.step("released", credential="preview/pr-1").outcome == "execute"
     assert len(north.comity("preview", "end", "pr-1", "--coalition", "home")["credentials"]) == 2
     assert north.comity("preview", "end", "pr-1")["credentials"] == []
-
-
-def test_a_draft_names_the_internal_assets_that_partners_would_decide_on(here: Studies) -> None:
-    north, _ = clinic_and_institute(here)
-    north.make("secret_patients")
-    north.make("released", "secret_patients")
-    site = here.site("wrong", AT_HOME)
-    words = ("policy", "publish", site / "policy.toml", "--out", site / "next", "--coalition", "study")
-    assert any(each.endswith(f"sizes: {NORTH}/secret_patients.") for each in north.comity(*words)["warnings"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from base64 import b64decode, b64encode
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import trio
 from playwright.sync_api import Page, Route
 
 from api_calls import submit, submit_record
+from audited import run
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartForm
@@ -20,7 +22,6 @@ from comity.node.page.sessions import HOUR_S, HOURS, Sessions
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
-from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
 from log_proofs import proof_against, stored
 from manual_clock import ManualClock
@@ -66,35 +67,32 @@ async def decided(house: RunningHouse, intent: str) -> Any:
 # Approving
 
 
-async def test_an_officer_approves_in_the_browser(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with four(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            address = await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
-            # The one request that waits for this person is what the page begins with, and technical words are folded.
-            await screen.do(lambda page: page.goto(address))
-            await screen.do(lambda page: page.locator(".lead", has_text="You are asked").wait_for())
-            seen = await screen.do(text_of("main"))
-            assert not [word for word in ("intent", "vote", "generation", "digest", "spiffe") if word in seen]
-            shown = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
-            digest = await screen.do(lambda page: page.locator("#digest").text_content())
-            assert digest == shown["header"]["body"]["digest"]
-            await screen.do(approve)
-            said = await screen.do(text_of("#outcome"))
-            assert said == f"Your approval was submitted, and sent to {NORTH}."
-            await screen.do(lambda page: page.locator("li .badge", has_text="valid").wait_for())
-            assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
-            row = (await houses[NORTH].ask(lambda client: client.intent(asked.intent), "reader"))[
-                "approvals"
-            ][0]
-            assert (row["state"], row["by"]) == ("counts", f"spiffe://{SOUTH}/operator/7f3a")
-            signed = await houses[NORTH].ask(lambda client: client.record(row["approval"]), "reader")
-            assert signed["body"]["shown"] == digest
-            assert screen.errors == []
+async def test_an_officer_approves_in_the_browser(place, screen):
+    async with four(place) as houses:
+        asked = await ask_for_pooled(houses[NORTH])
+        address = await enter(screen, houses[SOUTH])
+        await officer(screen, houses[SOUTH], place)
+        # The one request that waits for this person is what the page begins with, and technical words are folded.
+        await screen.do(lambda page: page.goto(address))
+        await screen.do(lambda page: page.locator(".lead", has_text="You are asked").wait_for())
+        seen = await screen.do(text_of("main"))
+        assert not [word for word in ("intent", "vote", "generation", "digest", "spiffe") if word in seen]
+        shown = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
+        digest = await screen.do(lambda page: page.locator("#digest").text_content())
+        assert digest == shown["header"]["body"]["digest"]
+        await screen.do(approve)
+        said = await screen.do(text_of("#outcome"))
+        assert said == f"Your approval was submitted, and sent to {NORTH}."
+        await screen.do(lambda page: page.locator("li .badge", has_text="valid").wait_for())
+        assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
+        row = (await houses[NORTH].ask(lambda client: client.intent(asked.intent), "reader"))["approvals"][0]
+        assert (row["state"], row["by"]) == ("counts", f"spiffe://{SOUTH}/operator/7f3a")
+        signed = await houses[NORTH].ask(lambda client: client.record(row["approval"]), "reader")
+        assert signed["body"]["shown"] == digest
+        assert screen.errors == []
 
 
-async def test_everything_is_done_by_the_keyboard(place: Path, at: Browsers) -> None:
+async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
     def by_keyboard(page: Page) -> list[str]:
         page.evaluate("location.hash = '#/waiting'")
         page.locator("text=Read and answer").wait_for()
@@ -133,58 +131,49 @@ async def test_everything_is_done_by_the_keyboard(place: Path, at: Browsers) -> 
         page.locator("#outcome", has_text="submitted").wait_for()
         return passed
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
-            await screen.do(by_keyboard)
-            assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
+    await screen.do(by_keyboard)
+    assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
 
 
-async def test_the_own_intent_is_offered_to_nobody(place: Path, at: Browsers) -> None:
+async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
     """Whoever asked cannot approve: no button, and what is signed all the same does not count."""
     create_key(place / "own.pem")
     public = json.loads((place / "own.pub.json").read_text())
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            actions = ("approve", "materialize")
-            held = await issue(
-                north, place, public, actions=actions, assets=("**", "*/pooled"), classes=(OFFICER,)
-            )
-            holder = hand_of(north.home).holder(place / "own.pem", held)
-            ticket = launch_ticket(holder, TicketWords("run-1", "study", ("pooled",)))
-            form = pooled(inputs=[], ticket=_base64(ticket.encoded()))
-            asked = await submit(north, form)
-            await north.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
-            asked = await north.ask(lambda client: client.step(asked.intent))
-            assert [need.code for need in asked.needs] == ["approval"], asked
-            await enter(screen, north)
+    north = houses[NORTH]
+    actions = ("approve", "materialize")
+    held = await issue(north, place, public, actions=actions, assets=("**", "*/pooled"), classes=(OFFICER,))
+    holder = hand_of(north.home).holder(place / "own.pem", held)
+    ticket = launch_ticket(holder, TicketWords("run-1", "study", ("pooled",)))
+    form = pooled(inputs=[], ticket=b64encode(ticket.encoded()).decode())
+    asked = await submit(north, form)
+    await north.until(lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"])
+    asked = await north.ask(lambda client: client.step(asked.intent))
+    assert [need.code for need in asked.needs] == ["approval"], asked
+    await enter(screen, north)
 
-            def imported(page: Page) -> None:
-                go(page, "Your key")
-                import_key(page, place / "own.pem")
-                page.locator("text=in force").wait_for()
-                look_at(page, asked.intent)
+    def imported(page: Page) -> None:
+        go(page, "Your key")
+        import_key(page, place / "own.pem")
+        page.locator("text=in force").wait_for()
+        look_at(page, asked.intent)
 
-            await screen.do(imported)
-            assert "somebody else has to approve it" in await screen.do(text_of("#why-not"))
-            assert await screen.do(lambda page: page.locator("#approve").count()) == 0
-            await screen.do(lambda page: page.evaluate(FORCE, [asked.intent, held.id.hex()]))
-            # Each member judges it so.
-            said = await north.ask(lambda client: client.step(asked.intent, 1.0))
-            assert said.outcome == "defer"
-            rows = (await north.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
-            assert [(row["state"], row["reason"]) for row in rows] == [("does not count", "own_intent")]
+    await screen.do(imported)
+    assert "somebody else has to approve it" in await screen.do(text_of("#why-not"))
+    assert await screen.do(lambda page: page.locator("#approve").count()) == 0
+    await screen.do(lambda page: page.evaluate(FORCE, [asked.intent, held.id.hex()]))
+    # Each member judges it so.
+    said = await north.ask(lambda client: client.step(asked.intent, 1.0))
+    assert said.outcome == "defer"
+    rows = (await north.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
+    assert [(row["state"], row["reason"]) for row in rows] == [("does not count", "own_intent")]
 
-            def why(page: Page) -> str:
-                page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
-                page.locator("h3", has_text="Approvals").wait_for()
-                return page.locator("main").inner_text()
+    def why(page: Page) -> str:
+        page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
+        page.locator("h3", has_text="Approvals").wait_for()
+        return page.locator("main").inner_text()
 
-            told = await screen.do(why)
-            assert "it is by the requester, or by somebody who delegated to them" in told
+    told = await screen.do(why)
+    assert "it is by the requester, or by somebody who delegated to them" in told
 
 
 FORCE = """async ([intent, credential]) => {
@@ -200,86 +189,75 @@ FORCE = """async ([intent, credential]) => {
 }"""
 
 
-def _base64(data: bytes) -> str:
-    import base64
+async def test_who_is_not_entitled_is_told_why(place, screen, houses):
+    asked = await ask_for_pooled(houses[NORTH])
+    south = houses[SOUTH]
+    await enter(screen, south)
 
-    return base64.b64encode(data).decode()
+    async def shown(wanted: str) -> None:
+        def look(page: Page) -> None:
+            page.reload()
+            page.locator(".yours", has_text=wanted).wait_for()
+            assert page.locator("#approve").count() == 0
 
+        await screen.do(look)
 
-async def test_who_is_not_entitled_is_told_why(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            south = houses[SOUTH]
-            await enter(screen, south)
-
-            async def shown(wanted: str) -> None:
-                def look(page: Page) -> None:
-                    page.reload()
-                    page.locator(".yours", has_text=wanted).wait_for()
-                    assert page.locator("#approve").count() == 0
-
-                await screen.do(look)
-
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await shown("This browser has no key of yours")
-            public = await make_key(screen)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await shown("Your node knows no credential for the key of this browser")
-            await issue(south, place, public, assets=("*/released",), subject="operator/1")
-            await shown(f"its assets do not include {NORTH}/pooled")
-            await issue(south, place, public, classes=("data-steward",), subject="operator/2")
-            await shown("no intent here waits for an approval by somebody who holds data-steward")
-            await issue(south, place, public, actions=("materialize",), subject="operator/3")
-            await shown("its actions do not include approve")
-            taken = await issue(south, place, public, subject="operator/4")
-            organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
-            body = Revocation(salt=NO_SALT, reason="withdrawn")
-            await submit_record(
-                south, organization.write("revocation", body, int(time.time()), subject=(taken.id,))
-            )
-            await shown("your credential, or one above it, was revoked")
+    await screen.do(lambda page: look_at(page, asked.intent))
+    await shown("This browser has no key of yours")
+    public = await make_key(screen)
+    await screen.do(lambda page: look_at(page, asked.intent))
+    await shown("Your node knows no credential for the key of this browser")
+    await issue(south, place, public, assets=("*/released",), subject="operator/1")
+    await shown(f"its assets do not include {NORTH}/pooled")
+    await issue(south, place, public, classes=("data-steward",), subject="operator/2")
+    await shown("no intent here waits for an approval by somebody who holds data-steward")
+    await issue(south, place, public, actions=("materialize",), subject="operator/3")
+    await shown("its actions do not include approve")
+    taken = await issue(south, place, public, subject="operator/4")
+    organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
+    body = Revocation(salt=NO_SALT, reason="withdrawn")
+    await submit_record(south, organization.write("revocation", body, int(time.time()), subject=(taken.id,)))
+    await shown("your credential, or one above it, was revoked")
 
 
-async def test_an_approval_is_withdrawn_before_it_was_needed(place: Path, at: Browsers) -> None:
+async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
     """Two people are needed. The first takes the approval back: the second's does not suffice.
 
     What is signed bears the time of that, also where the view has stood for an hour.
     """
     began = int(time.time())
-    with at.screen() as screen:
-        async with pair(place, policy=policy_body(TWO_NEEDS)) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            asked = await ask_for_pooled(north)
-            await enter(screen, south)
-            await officer(screen, south, place)
+    async with pair(place, policy=policy_body(TWO_NEEDS)) as houses:
+        north, south = houses[NORTH], houses[SOUTH]
+        asked = await ask_for_pooled(north)
+        await enter(screen, south)
+        await officer(screen, south, place)
 
-            def an_hour_old(route: Route) -> None:
-                answer = route.fetch(max_retries=3)
-                said = answer.json()
-                route.fulfill(response=answer, json={**said, "now": said["now"] - 3_600})
+        def an_hour_old(route: Route) -> None:
+            answer = route.fetch(max_retries=3)
+            said = answer.json()
+            route.fulfill(response=answer, json={**said, "now": said["now"] - 3_600})
 
-            await screen.do(lambda page: page.route("**/api/intents/**", an_hour_old))
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await screen.do(approve)
-            await screen.do(lambda page: page.locator("text=Withdraw it").click())
-            await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
-            assert await screen.do(text_of("#given + ul .badge")) == "withdrawn"
-            (approved,) = (await south.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
-            (taken,) = await south.ask(lambda client: client.revocations(), "reader")
-            assert began <= approved["at"] <= taken["at"]
-            # Somebody is wanted again, and may be the same.
-            await screen.do(lambda page: page.locator("#approve").wait_for())
-            create_key(place / "steward.pem")
-            public = json.loads((place / "steward.pub.json").read_text())
-            held = await issue(south, place, public, classes=("data-steward",), subject="operator/2")
-            await _approve(south, place / "steward.pem", held, asked.intent)
-            said = await north.ask(lambda client: client.step(asked.intent, 2.0))
-            wait = Wait(DEADLINE_S)
-            while [need.parameters.get("class") for need in said.needs] != [OFFICER]:
-                await wait.let_run(said)
-                said = await north.ask(lambda client: client.step(asked.intent))
-            assert said.outcome == "defer"
+        await screen.do(lambda page: page.route("**/api/intents/**", an_hour_old))
+        await screen.do(lambda page: look_at(page, asked.intent))
+        await screen.do(approve)
+        await screen.do(lambda page: page.locator("text=Withdraw it").click())
+        await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
+        assert await screen.do(text_of("#given + ul .badge")) == "withdrawn"
+        (approved,) = (await south.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
+        (taken,) = await south.ask(lambda client: client.revocations(), "reader")
+        assert began <= approved["at"] <= taken["at"]
+        # Somebody is wanted again, and may be the same.
+        await screen.do(lambda page: page.locator("#approve").wait_for())
+        create_key(place / "steward.pem")
+        public = json.loads((place / "steward.pub.json").read_text())
+        held = await issue(south, place, public, classes=("data-steward",), subject="operator/2")
+        await _approve(south, place / "steward.pem", held, asked.intent)
+        said = await north.ask(lambda client: client.step(asked.intent, 2.0))
+        wait = Wait(DEADLINE_S)
+        while [need.parameters.get("class") for need in said.needs] != [OFFICER]:
+            await wait.let_run(said)
+            said = await north.ask(lambda client: client.step(asked.intent))
+        assert said.outcome == "defer"
 
 
 async def _approve(house: RunningHouse, key: Path, held: Any, intent: str, **changes: Any) -> Any:
@@ -316,145 +294,123 @@ async def _begin(house: RunningHouse) -> str:
                 await trio.sleep_forever()
 
 
-async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            asked = await ask_for_pooled(north)
-            await enter(screen, south)
-            await officer(screen, south, place)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await screen.do(approve)
-            answer = await decided(north, asked.intent)
-            assert answer.outcome == "execute"
-            await screen.do(lambda page: go(page, "Your key"))
-            await screen.do(lambda page: page.locator("text=Withdraw it").click())
-            await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
-            rows = await south.ask(lambda client: client.revocations(), "reader")
-            await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
-            with pytest.raises(NotPermittedError) as refused:
-                await north.ask(
-                    lambda client: client.start(StartForm(answer.intent, answer.outputs[0].asset))
-                )
-            assert refused.value.code == "adverse_held"
-            for house in (north, south):
-                (each,) = (await house.ask(lambda client: client.why(asked.intent), "reader"))["intents"]
-                assert (each["intent"]["standing"], each["intent"]["stopped"]) == ("permitted", True)
-            text = await trio.to_thread.run_sync(
-                lambda: comity("why", asked.intent, "--home", north.home.path).output
-            )
-            assert "permitted, but no work can start under it" in text
-            assert "may start until" not in text
-            assert "it holds until" not in text
-            # Whoever took it back by mistake gives it again, and the step goes on when it is asked for again.
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await screen.do(lambda page: page.locator(".who", has_text="it cannot begin").wait_for())
-            assert "relied on no longer counts" in await screen.do(text_of(".who"))
-            await screen.do(approve)
-            assert await _begin(north) == asked.intent
-            assert not (await north.ask(lambda client: client.intent(asked.intent), "reader"))["stopped"]
+async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen, houses, asked):
+    north, south = houses[NORTH], houses[SOUTH]
+    await screen.do(lambda page: look_at(page, asked.intent))
+    await screen.do(approve)
+    answer = await decided(north, asked.intent)
+    assert answer.outcome == "execute"
+    await screen.do(lambda page: go(page, "Your key"))
+    await screen.do(lambda page: page.locator("text=Withdraw it").click())
+    await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
+    rows = await south.ask(lambda client: client.revocations(), "reader")
+    await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
+    with pytest.raises(NotPermittedError) as refused:
+        await north.ask(lambda client: client.start(StartForm(answer.intent, answer.outputs[0].asset)))
+    assert refused.value.code == "adverse_held"
+    for house in (north, south):
+        (each,) = (await house.ask(lambda client: client.why(asked.intent), "reader"))["intents"]
+        assert (each["intent"]["standing"], each["intent"]["stopped"]) == ("permitted", True)
+    text = (await run(north, "why", asked.intent)).output
+    assert "permitted, but no work can start under it" in text
+    assert "may start until" not in text
+    assert "it holds until" not in text
+    # Whoever took it back by mistake gives it again, and the step goes on when it is asked for again.
+    await screen.do(lambda page: look_at(page, asked.intent))
+    await screen.do(lambda page: page.locator(".who", has_text="it cannot begin").wait_for())
+    assert "relied on no longer counts" in await screen.do(text_of(".who"))
+    await screen.do(approve)
+    assert await _begin(north) == asked.intent
+    assert not (await north.ask(lambda client: client.intent(asked.intent), "reader"))["stopped"]
 
 
-async def test_an_approval_that_has_ended_is_asked_for_again(place: Path, at: Browsers) -> None:
+async def test_an_approval_that_has_ended_is_asked_for_again(place, screen, houses):
     create_key(place / "own.pem")
     public = json.loads((place / "own.pub.json").read_text())
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            asked = await ask_for_pooled(north)
-            held = await issue(south, place, public)
-            await _approve(south, place / "own.pem", held, asked.intent, not_after=int(time.time()) - 1)
-            await enter(screen, south)
+    north, south = houses[NORTH], houses[SOUTH]
+    asked = await ask_for_pooled(north)
+    held = await issue(south, place, public)
+    await _approve(south, place / "own.pem", held, asked.intent, not_after=int(time.time()) - 1)
+    await enter(screen, south)
 
-            def look(page: Page) -> None:
-                page.locator(".card", has_text="pooled").first.wait_for()
-                go(page, "Your key")
-                import_key(page, place / "own.pem")
-                page.locator("#outcome", has_text="imported").wait_for()
-                look_at(page, asked.intent)
-                page.locator("#approve").wait_for()
+    def look(page: Page) -> None:
+        page.locator(".card", has_text="pooled").first.wait_for()
+        go(page, "Your key")
+        import_key(page, place / "own.pem")
+        page.locator("#outcome", has_text="imported").wait_for()
+        look_at(page, asked.intent)
+        page.locator("#approve").wait_for()
 
-            await screen.do(look)
-            assert await screen.do(text_of("#given + ul .badge")) == "expired"
-            said = await north.ask(lambda client: client.step(asked.intent, 1.0))
-            assert said.outcome == "defer"
-            await screen.do(approve)
-            assert (await decided(north, asked.intent)).outcome == "execute"
+    await screen.do(look)
+    assert await screen.do(text_of("#given + ul .badge")) == "expired"
+    said = await north.ask(lambda client: client.step(asked.intent, 1.0))
+    assert said.outcome == "defer"
+    await screen.do(approve)
+    assert (await decided(north, asked.intent)).outcome == "execute"
 
 
-async def test_a_node_that_shows_something_else_has_nothing_signed(place: Path, at: Browsers) -> None:
+async def test_a_node_that_shows_something_else_has_nothing_signed(place, screen, houses):
     """The browser computes the id and the digest itself: a node cannot show one intent and have another signed."""
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            other = await submit(houses[NORTH], pooled(run="run-2", purpose="care", inputs=[]))
-            await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
+    asked = await ask_for_pooled(houses[NORTH])
+    other = await submit(houses[NORTH], pooled(run="run-2", purpose="care", inputs=[]))
+    await enter(screen, houses[SOUTH])
+    await officer(screen, houses[SOUTH], place)
 
-            def spliced(route: Route) -> None:
-                answer = route.fetch(max_retries=3)
-                said = answer.json()
-                url = route.request.url.replace(asked.intent, other.intent)
-                exchanged = route.fetch(url=url, max_retries=3).json()
-                route.fulfill(response=answer, json={**said, "record": exchanged["record"]})
+    def spliced(route: Route) -> None:
+        answer = route.fetch(max_retries=3)
+        said = answer.json()
+        url = route.request.url.replace(asked.intent, other.intent)
+        exchanged = route.fetch(url=url, max_retries=3).json()
+        route.fulfill(response=answer, json={**said, "record": exchanged["record"]})
 
-            def altered(route: Route) -> None:
-                answer = route.fetch(max_retries=3)
-                said = answer.json()
-                data = bytearray(_bytes(said["record"]))
-                at = data.index(b"survival_study")
-                data[at : at + 8] = b"research"
-                route.fulfill(response=answer, json={**said, "record": _base64(bytes(data))})
+    def altered(route: Route) -> None:
+        answer = route.fetch(max_retries=3)
+        said = answer.json()
+        data = bytearray(b64decode(said["record"]))
+        at = data.index(b"survival_study")
+        data[at : at + 8] = b"research"
+        route.fulfill(response=answer, json={**said, "record": b64encode(data).decode()})
 
-            def shown(page: Page, lie: Any) -> str:
-                page.unroute_all(behavior="ignoreErrors")
-                page.evaluate("location.hash = '#/waiting'")
-                page.locator("h1", has_text="Waiting").wait_for()
-                page.route("**/api/intents/**", lie)
-                page.evaluate("hash => { location.hash = hash }", f"#/intent/{asked.intent}")
-                page.locator("h1", has_text="cannot be shown").wait_for()
-                assert page.locator("#approve").count() == 0
-                return page.locator("#outcome").inner_text()
+    def shown(page: Page, lie: Any) -> str:
+        page.unroute_all(behavior="ignoreErrors")
+        page.evaluate("location.hash = '#/waiting'")
+        page.locator("h1", has_text="Waiting").wait_for()
+        page.route("**/api/intents/**", lie)
+        page.evaluate("hash => { location.hash = hash }", f"#/intent/{asked.intent}")
+        page.locator("h1", has_text="cannot be shown").wait_for()
+        assert page.locator("#approve").count() == 0
+        return page.locator("#outcome").inner_text()
 
-            first = await screen.do(lambda page: shown(page, spliced))
-            assert first == "the node answered with another record than was asked for"
-            second = await screen.do(lambda page: shown(page, altered))
-            assert second == "the body is not the one that was signed"
+    first = await screen.do(lambda page: shown(page, spliced))
+    assert first == "the node answered with another record than was asked for"
+    second = await screen.do(lambda page: shown(page, altered))
+    assert second == "the body is not the one that was signed"
 
 
-def _bytes(text: str) -> bytes:
-    import base64
-
-    return base64.b64decode(text)
-
-
-async def test_who_only_looks_hands_in_nothing(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, houses[SOUTH], "reader")
-            await officer(screen, houses[SOUTH], place)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            assert "Your link lets you read, but not answer." in await screen.do(text_of("#reads"))
-            assert await screen.do(lambda page: page.locator("main button").count()) == 0
-            said = await houses[SOUTH].ask(lambda client: client.intent(asked.intent), "reader")
-            assert said["approvals"] == []
+async def test_who_only_looks_hands_in_nothing(place, screen, houses):
+    asked = await ask_for_pooled(houses[NORTH])
+    await enter(screen, houses[SOUTH], "reader")
+    await officer(screen, houses[SOUTH], place)
+    await screen.do(lambda page: look_at(page, asked.intent))
+    assert "Your link lets you read, but not answer." in await screen.do(text_of("#reads"))
+    assert await screen.do(lambda page: page.locator("main button").count()) == 0
+    said = await houses[SOUTH].ask(lambda client: client.intent(asked.intent), "reader")
+    assert said["approvals"] == []
 
 
-async def test_two_histories_are_shown_under_their_member(place: Path, at: Browsers) -> None:
+async def test_two_histories_are_shown_under_their_member(place, screen):
     homes = found(place, (NORTH, SOUTH))
     with_page(homes[NORTH])
     stored(homes[NORTH], NORTH, proof_against(homes[SOUTH], SOUTH))
-    with at.screen() as screen:
-        async with inhabited(homes, NORTH) as houses:
-            await enter(screen, houses[NORTH], "reader")
-            await screen.do(lambda page: go(page, "Connected"))
-            said = await screen.do(text_of(f"article:has(h2:text-is('{SOUTH}'))"))
+    async with inhabited(homes, NORTH) as houses:
+        await enter(screen, houses[NORTH], "reader")
+        await screen.do(lambda page: go(page, "Connected"))
+        said = await screen.do(text_of(f"article:has(h2:text-is('{SOUTH}'))"))
     assert "has signed two histories of its log" in said
     assert "No vote is discounted" in said
 
 
-async def test_a_key_is_not_made_twice(place: Path, at: Browsers) -> None:
+async def test_a_key_is_not_made_twice(screen, alone):
     """Also not in a tab that has not seen yet that there is one."""
 
     def make_another(page: Page) -> str:
@@ -462,68 +418,55 @@ async def test_a_key_is_not_made_twice(place: Path, at: Browsers) -> None:
         page.locator("#outcome", has_text="holds a key already").wait_for()
         return page.locator("#companion").inner_text()
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            address = await enter(screen, houses[SOUTH])
-            second = await screen.tab()
-            await screen.at(second, lambda page: page.goto(f"{address}#/key"))
-            await screen.at(second, lambda page: page.locator("#make").wait_for())
-            made = await make_key(screen)
-            assert json.loads(await screen.at(second, make_another)) == made
-            assert screen.errors == []
+    address = await enter(screen, alone)
+    second = await screen.tab()
+    await screen.at(second, lambda page: page.goto(f"{address}#/key"))
+    await screen.at(second, lambda page: page.locator("#make").wait_for())
+    made = await make_key(screen)
+    assert json.loads(await screen.at(second, make_another)) == made
+    assert screen.errors == []
 
 
 @pytest.mark.parametrize("lacks", ["crypto.subtle.generateKey", "structuredClone"])
-async def test_a_browser_that_cannot_keep_a_key_says_so(place: Path, at: Browsers, lacks: str) -> None:
+async def test_a_browser_that_cannot_keep_a_key_says_so(lacks, screen, alone):
     """Some know no Ed25519, and some can make such a key and not store it. They still show everything."""
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
-    with at.screen() as screen:
-        async with inhabited(homes) as houses:
-            await screen.do(
-                lambda page: page.add_init_script(f"{lacks} = () => {{ throw new Error('unknown'); }}")
-            )
-            await enter(screen, houses[NORTH])
-            await screen.do(lambda page: go(page, "Your key"))
-            assert "Firefox 136" in await screen.do(text_of("#unable"))
-            assert await screen.do(lambda page: page.locator("#make").count()) == 0
-            assert screen.errors == []
+    await screen.do(lambda page: page.add_init_script(f"{lacks} = () => {{ throw new Error('unknown'); }}"))
+    await enter(screen, alone)
+    await screen.do(lambda page: go(page, "Your key"))
+    assert "Firefox 136" in await screen.do(text_of("#unable"))
+    assert await screen.do(lambda page: page.locator("#make").count()) == 0
+    assert screen.errors == []
 
 
-async def test_a_page_without_tls_says_where_it_is_safe(place: Path, at: Browsers) -> None:
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
-    with at.screen() as screen:
-        async with inhabited(homes) as houses:
-            made = await houses[NORTH].ask(lambda client: client.page_link(), "operator")
+async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
+    made = await alone.ask(lambda client: client.page_link(), "operator")
 
-            def opened(page: Page) -> str | None:
-                page.add_init_script("Object.defineProperty(window, 'isSecureContext', { value: false })")
-                page.goto(made["link"])
-                return page.locator("#safe").get_attribute("href")
+    def opened(page: Page) -> str | None:
+        page.add_init_script("Object.defineProperty(window, 'isSecureContext', { value: false })")
+        page.goto(made["link"])
+        return page.locator("#safe").get_attribute("href")
 
-            # The link still works there: nothing was sent.
-            assert await screen.do(opened) == made["link"].replace("http:", "https:")
+    # The link still works there: nothing was sent.
+    assert await screen.do(opened) == made["link"].replace("http:", "https:")
 
 
 # Sessions
 
 
-async def test_a_session_ends_and_says_so(place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
     clock, init = ManualClock(0), Sessions.__init__
     monkeypatch.setattr(Sessions, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
     monkeypatch.setattr("comity.node.page.events.BEAT_S", 0.2)
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            await enter(screen, houses[SOUTH])
-            await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
-            clock.advance(HOURS * HOUR_S)
-            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
-            assert "comity page" in await screen.do(text_of("main"))
-            assert await screen.do(lambda page: page.locator("nav").is_hidden())
+    async with pair(place) as houses:
+        await enter(screen, houses[SOUTH])
+        await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
+        clock.advance(HOURS * HOUR_S)
+        await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
+        assert "comity page" in await screen.do(text_of("main"))
+        assert await screen.do(lambda page: page.locator("nav").is_hidden())
 
 
-async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) -> None:
+async def test_a_session_ends_between_two_requests(place, screen, houses):
     """The page says so: after news on another view than *Waiting*, and after somebody signed in vain."""
     ended = {"code": "session_ended", "message": "there is no session, or it has ended"}
 
@@ -540,21 +483,19 @@ async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) ->
         page.locator("#approve").click()
         page.locator("#sign").click()
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            south = houses[SOUTH]
-            await enter(screen, south)
-            await screen.do(lambda page: go(page, "Decided"))
-            await screen.do(lambda page: end_at(page, "**/api/waiting*"))
-            asked = await ask_for_pooled(houses[NORTH])
-            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
-            await screen.do(lambda page: page.unroute_all())
-            await enter(screen, south)
-            await officer(screen, south, place)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            assert "Not submitted" in await screen.do(sign)
-            # The browser itself notes each answer of 401.
-            assert [each for each in screen.errors if "status of 401" not in each] == []
+    south = houses[SOUTH]
+    await enter(screen, south)
+    await screen.do(lambda page: go(page, "Decided"))
+    await screen.do(lambda page: end_at(page, "**/api/waiting*"))
+    asked = await ask_for_pooled(houses[NORTH])
+    await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
+    await screen.do(lambda page: page.unroute_all())
+    await enter(screen, south)
+    await officer(screen, south, place)
+    await screen.do(lambda page: look_at(page, asked.intent))
+    assert "Not submitted" in await screen.do(sign)
+    # The browser itself notes each answer of 401.
+    assert [each for each in screen.errors if "status of 401" not in each] == []
 
 
 async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Browsers) -> None:
@@ -576,9 +517,7 @@ async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Brows
             await enter(second, houses[SOUTH])
 
 
-async def test_the_end_of_a_session_leaves_a_newer_one(
-    place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_end_of_a_session_leaves_a_newer_one(place, monkeypatch, screen):
     """Somebody comes in again in a second tab: the first goes on in that session, and in the next one."""
     monkeypatch.setattr("comity.node.page.sessions.SESSIONS_MAX", 1)
 
@@ -587,21 +526,20 @@ async def test_the_end_of_a_session_leaves_a_newer_one(
             page.goto(link)
         page.locator("h1", has_text="Overview").wait_for()
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
+    async with pair(place) as houses:
 
-            async def link() -> str:
-                return str((await houses[SOUTH].ask(lambda client: client.page_link(), "operator"))["link"])
+        async def link() -> str:
+            return str((await houses[SOUTH].ask(lambda client: client.page_link(), "operator"))["link"])
 
-            second = await screen.tab()
-            links = [await link() for _ in range(3)]
-            await screen.do(lambda page: come_in(page, links[0]))
-            await screen.at(second, lambda page: come_in(page, links[1]))
-            # The stream of the session that ended says so with the next news.
-            await ask_for_pooled(houses[NORTH])
-            await screen.do(lambda page: page.locator("main", has_text="1 step").wait_for())
-            await screen.do(lambda page: go(page, "Your key"))
-            await screen.at(second, lambda page: page.locator("#leave").click())
-            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
-            await screen.at(second, lambda page: come_in(page, links[2]))
-            await screen.do(lambda page: page.locator("h1", has_text="Your key").wait_for())
+        second = await screen.tab()
+        links = [await link() for _ in range(3)]
+        await screen.do(lambda page: come_in(page, links[0]))
+        await screen.at(second, lambda page: come_in(page, links[1]))
+        # The stream of the session that ended says so with the next news.
+        await ask_for_pooled(houses[NORTH])
+        await screen.do(lambda page: page.locator("main", has_text="1 step").wait_for())
+        await screen.do(lambda page: go(page, "Your key"))
+        await screen.at(second, lambda page: page.locator("#leave").click())
+        await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
+        await screen.at(second, lambda page: come_in(page, links[2]))
+        await screen.do(lambda page: page.locator("h1", has_text="Your key").wait_for())

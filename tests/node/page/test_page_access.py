@@ -189,6 +189,11 @@ class Visitor:
         known = json.loads(said) if answer.headers["content-type"] == "application/json" else said
         return answer.status, known, answer.headers
 
+    async def refusal(self, method: str, path: str, body: Any = None, **changes: str | None):
+        """The status and the error code of an answer."""
+        status, error, _ = await off(lambda: self.ask(method, path, body, **changes))
+        return status, error["code"]
+
 
 async def visit(house: RunningHouse, role: PageRole = "operator") -> Visitor:
     """Come in."""
@@ -206,45 +211,44 @@ async def off(work: Any) -> Any:
     return await trio.to_thread.run_sync(work)
 
 
-async def test_what_is_not_from_here_is_refused(place: Path) -> None:
+async def test_what_is_not_from_here_is_refused(alone):
     """DNS rebinding, another origin, another port of this machine, a page that embeds ours: each by its sign."""
-    async with pair(place) as houses:
-        visitor = await visit(houses[SOUTH])
-        port, cookie = visitor.port, visitor.cookie
-        form = {"record": ""}
-        cases: list[tuple[str, str, dict[str, str | None], int, str]] = [
-            ("GET", "/api/people", {}, 200, ""),
-            ("GET", "/api/people", {"Host": f"localhost:{port}"}, 200, ""),
-            # Cookies are of a host: those of other programs on it come along.
-            ("GET", "/api/people", {"Cookie": f'theme={{"dark":true}}; last=Jan 5; {cookie}; flag'}, 200, ""),
-            ("GET", "/api/people", {"Cookie": f"comity_page_{port}=another; {cookie}"}, 200, ""),
-            ("GET", "/api/people", {"Cookie": f"x{cookie}"}, 401, "session_ended"),
-            ("GET", "/api/people", {"Host": f"evil.example:{port}"}, 403, "host_wrong"),
-            ("GET", "/", {"Host": "evil.example"}, 403, "host_wrong"),
-            ("GET", "/api/people", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
-            ("GET", "/api/people", {"Origin": "null"}, 403, "origin_wrong"),
-            ("GET", "/api/people", {"Origin": f"http://127.0.0.1:{port + 1}"}, 403, "origin_wrong"),
-            ("GET", "/api/people", {"Sec_Fetch_Site": "cross-site"}, 403, "origin_wrong"),
-            ("GET", "/api/people", {"Sec_Fetch_Site": "same-site"}, 403, "origin_wrong"),
-            (
-                "GET",
-                "/api/people",
-                {"Sec_Fetch_Site": "same-site", "Sec_Fetch_Mode": "navigate"},
-                403,
-                "origin_wrong",
-            ),
-            ("GET", "/", {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "navigate"}, 200, ""),
-            ("GET", "/files/app.js", {"Sec_Fetch_Site": "cross-site"}, 403, "origin_wrong"),
-            ("POST", "/api/records", {"Origin": None}, 403, "origin_wrong"),
-            ("POST", "/api/records", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
-            ("POST", "/api/records", {}, 422, "record_unreadable"),
-            ("POST", "/api/login", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
-        ]
-        for method, path, changes, status, code in cases:
-            body = form if method == "POST" else None
-            said = await off(lambda m=method, p=path, b=body, c=changes: visitor.ask(m, p, b, **c))
-            assert said[0] == status, (method, path, changes, said[1])
-            assert not code or said[1]["code"] == code, (path, changes)
+    visitor = await visit(alone)
+    port, cookie = visitor.port, visitor.cookie
+    form = {"record": ""}
+    cases: list[tuple[str, str, dict[str, str | None], int, str]] = [
+        ("GET", "/api/people", {}, 200, ""),
+        ("GET", "/api/people", {"Host": f"localhost:{port}"}, 200, ""),
+        # Cookies are of a host: those of other programs on it come along.
+        ("GET", "/api/people", {"Cookie": f'theme={{"dark":true}}; last=Jan 5; {cookie}; flag'}, 200, ""),
+        ("GET", "/api/people", {"Cookie": f"comity_page_{port}=another; {cookie}"}, 200, ""),
+        ("GET", "/api/people", {"Cookie": f"x{cookie}"}, 401, "session_ended"),
+        ("GET", "/api/people", {"Host": f"evil.example:{port}"}, 403, "host_wrong"),
+        ("GET", "/", {"Host": "evil.example"}, 403, "host_wrong"),
+        ("GET", "/api/people", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
+        ("GET", "/api/people", {"Origin": "null"}, 403, "origin_wrong"),
+        ("GET", "/api/people", {"Origin": f"http://127.0.0.1:{port + 1}"}, 403, "origin_wrong"),
+        ("GET", "/api/people", {"Sec_Fetch_Site": "cross-site"}, 403, "origin_wrong"),
+        ("GET", "/api/people", {"Sec_Fetch_Site": "same-site"}, 403, "origin_wrong"),
+        (
+            "GET",
+            "/api/people",
+            {"Sec_Fetch_Site": "same-site", "Sec_Fetch_Mode": "navigate"},
+            403,
+            "origin_wrong",
+        ),
+        ("GET", "/", {"Sec_Fetch_Site": "cross-site", "Sec_Fetch_Mode": "navigate"}, 200, ""),
+        ("GET", "/files/app.js", {"Sec_Fetch_Site": "cross-site"}, 403, "origin_wrong"),
+        ("POST", "/api/records", {"Origin": None}, 403, "origin_wrong"),
+        ("POST", "/api/records", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
+        ("POST", "/api/records", {}, 422, "record_unreadable"),
+        ("POST", "/api/login", {"Origin": "http://evil.example"}, 403, "origin_wrong"),
+    ]
+    for method, path, changes, status, code in cases:
+        body = form if method == "POST" else None
+        said = await off(lambda m=method, p=path, b=body, c=changes: visitor.ask(m, p, b, **c))
+        assert said[0] == status, (method, path, changes, said[1])
+        assert not code or said[1]["code"] == code, (path, changes)
 
 
 async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
@@ -267,8 +271,7 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
             assert (await off(lambda c=changes: there.ask("GET", "/", **c)))[1]["code"] == "host_wrong"
         # The same name without TLS is another origin.
         unsafe = "http://comity.clinic-north.example"
-        said = await off(lambda: there.ask("POST", LOGIN, {"code": code}, Origin=unsafe))
-        assert (said[0], said[1]["code"]) == (403, "origin_wrong")
+        assert await there.refusal("POST", LOGIN, {"code": code}, Origin=unsafe) == (403, "origin_wrong")
         status, said, headers = await off(lambda: there.ask("POST", LOGIN, {"code": code}))
         assert status == 200
         kept = headers["set-cookie"].split("; ")
@@ -281,130 +284,111 @@ async def test_the_page_has_one_more_address_and_no_other(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_without_a_session_nothing_is_shown(place: Path) -> None:
-    async with pair(place) as houses:
-        visitor = await visit(houses[SOUTH])
-        for path in (
-            "/api/people",
-            "/api/waiting",
-            "/api/decided",
-            "/api/why?name=x",
-            f"/api/intents/{'0' * 64}",
-            f"/api/key?key={'0' * 64}",
-            "/api/events",
-            "/api/nothing",
-        ):
-            for changes in ({"Cookie": None}, {"X_Comity_Page_Key": None}, {"X_Comity_Page_Key": "x"}):
-                said = await off(lambda p=path, c=changes: visitor.ask("GET", p, **c))
-                assert (said[0], said[1]["code"]) == (401, "session_ended"), path
-        said = await off(lambda: visitor.ask("POST", "/api/records", {"record": ""}, Cookie=None))
-        assert said[0] == 401
-        said = await off(lambda: visitor.ask("POST", "/api/login", {"code": "guessed"}))
-        assert (said[0], said[1]["code"]) == (403, "login_wrong")
-        # The tokens of the local API open nothing here, and the page's document is nowhere.
-        token = houses[SOUTH].home.token("operator").read_text().strip()
-        stranger = Visitor(visitor.port, headers={"Authorization": f"Bearer {token}"})
-        assert (await off(lambda: stranger.ask("GET", "/api/people")))[0] == 401
-        for path in ("/openapi.json", "/docs", "/files/../page.py", "/files/page.py", "/v1/status"):
-            assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 404, path
-        assert (await off(lambda: visitor.ask("POST", "/api/logout", {})))[0] == 200
-        assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 401
+async def test_without_a_session_nothing_is_shown(alone):
+    visitor = await visit(alone)
+    for path in (
+        "/api/people",
+        "/api/waiting",
+        "/api/decided",
+        "/api/why?name=x",
+        f"/api/intents/{'0' * 64}",
+        f"/api/key?key={'0' * 64}",
+        "/api/events",
+        "/api/nothing",
+    ):
+        for changes in ({"Cookie": None}, {"X_Comity_Page_Key": None}, {"X_Comity_Page_Key": "x"}):
+            assert await visitor.refusal("GET", path, **changes) == (401, "session_ended"), path
+    said = await off(lambda: visitor.ask("POST", "/api/records", {"record": ""}, Cookie=None))
+    assert said[0] == 401
+    assert await visitor.refusal("POST", "/api/login", {"code": "guessed"}) == (403, "login_wrong")
+    # The tokens of the local API open nothing here, and the page's document is nowhere.
+    token = alone.home.token("operator").read_text().strip()
+    stranger = Visitor(visitor.port, headers={"Authorization": f"Bearer {token}"})
+    assert (await off(lambda: stranger.ask("GET", "/api/people")))[0] == 401
+    for path in ("/openapi.json", "/docs", "/files/../page.py", "/files/page.py", "/v1/status"):
+        assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 404, path
+    assert (await off(lambda: visitor.ask("POST", "/api/logout", {})))[0] == 200
+    assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 401
 
 
 @pytest.mark.slow
-async def test_every_answer_tells_the_browser_what_it_may_do(place: Path) -> None:
-    async with pair(place) as houses:
-        link = str((await houses[SOUTH].ask(lambda client: client.page_link(), "operator"))["link"])
-        address, _, code = link.partition("#code=")
-        visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
-        _, _, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
-        name, _, rest = headers["set-cookie"].partition("=")
-        assert name == f"comity_page_{visitor.port}"
-        assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= set(rest.split("; "))
-        for path, status in (("/", 200), ("/files/app.js", 200), ("/api/people", 401), ("/nothing", 404)):
-            answered, _, headers = await off(lambda p=path: visitor.ask("GET", p))
-            assert answered == status
-            policy = headers["content-security-policy"]
-            assert "default-src 'none'" in policy
-            assert "frame-ancestors 'none'" in policy
-            assert "require-trusted-types-for 'script'" in policy
-            assert "unsafe" not in policy
-            assert headers["referrer-policy"] == "no-referrer"
-            assert headers["x-content-type-options"] == "nosniff"
-            assert headers["cache-control"] == "no-store"
+async def test_every_answer_tells_the_browser_what_it_may_do(alone):
+    link = str((await alone.ask(lambda client: client.page_link(), "operator"))["link"])
+    address, _, code = link.partition("#code=")
+    visitor = Visitor(int(address.rsplit(":", 1)[1].rstrip("/")))
+    _, _, headers = await off(lambda: visitor.ask("POST", "/api/login", {"code": code}))
+    name, _, rest = headers["set-cookie"].partition("=")
+    assert name == f"comity_page_{visitor.port}"
+    assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= set(rest.split("; "))
+    for path, status in (("/", 200), ("/files/app.js", 200), ("/api/people", 401), ("/nothing", 404)):
+        answered, _, headers = await off(lambda p=path: visitor.ask("GET", p))
+        assert answered == status
+        policy = headers["content-security-policy"]
+        assert "default-src 'none'" in policy
+        assert "frame-ancestors 'none'" in policy
+        assert "require-trusted-types-for 'script'" in policy
+        assert "unsafe" not in policy
+        assert headers["referrer-policy"] == "no-referrer"
+        assert headers["x-content-type-options"] == "nosniff"
+        assert headers["cache-control"] == "no-store"
 
 
-async def test_requests_are_bounded(place: Path) -> None:
-    async with pair(place) as houses:
-        visitor = await visit(houses[SOUTH])
-        long = {"record": "A" * BODY_BYTES_MAX}
-        said = await off(lambda: visitor.ask("POST", "/api/records", long))
-        assert (said[0], said[1]["code"]) == (413, "body_too_large")
-        for path in ("/api/intents/zz", "/api/key?key=zz", f"/api/why?name={'x' * 2_000}", "/api/why"):
-            assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 422, path
-        for body in (b"\xff", b"[]", b'{"record": 3}', b""):
-            said = await off(lambda b=body: visitor.ask("POST", "/api/records", b))
-            assert said[0] == 422, body
+async def test_requests_are_bounded(alone):
+    visitor = await visit(alone)
+    long = {"record": "A" * BODY_BYTES_MAX}
+    assert await visitor.refusal("POST", "/api/records", long) == (413, "body_too_large")
+    for path in ("/api/intents/zz", "/api/key?key=zz", f"/api/why?name={'x' * 2_000}", "/api/why"):
+        assert (await off(lambda p=path: visitor.ask("GET", p)))[0] == 422, path
+    for body in (b"\xff", b"[]", b'{"record": 3}', b""):
+        said = await off(lambda b=body: visitor.ask("POST", "/api/records", b))
+        assert said[0] == 422, body
 
 
 @pytest.mark.slow
-async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(place: Path) -> None:
+async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(alone):
     """Any program of this machine reaches the port."""
-    async with pair(place) as houses:
-        visitor = await visit(houses[SOUTH])
-        where = f"127.0.0.1:{visitor.port}"
-        for begin in (f"POST {LOGIN}", "GET /"):
-            head = (
-                f"{begin} HTTP/1.1\r\nHost: {where}\r\nOrigin: http://{where}\r\nContent-Length: 9\r\n\r\n{{"
-            )
-            half = [
-                await trio.open_tcp_stream("127.0.0.1", visitor.port) for _ in range(CONNECTIONS_MAX + 16)
-            ]
-            for stream in half:
-                await stream.send_all(head.encode())
-            with trio.fail_after(BODY_TIMEOUT_S / 2):
-                assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 200
-                assert (await off(lambda: visitor.ask("GET", "/", Cookie=None)))[0] == 200
-                await visit(houses[SOUTH])
-            for stream in half:
-                await stream.aclose()
+    visitor = await visit(alone)
+    where = f"127.0.0.1:{visitor.port}"
+    for begin in (f"POST {LOGIN}", "GET /"):
+        head = f"{begin} HTTP/1.1\r\nHost: {where}\r\nOrigin: http://{where}\r\nContent-Length: 9\r\n\r\n{{"
+        half = [await trio.open_tcp_stream("127.0.0.1", visitor.port) for _ in range(CONNECTIONS_MAX + 16)]
+        for stream in half:
+            await stream.send_all(head.encode())
+        with trio.fail_after(BODY_TIMEOUT_S / 2):
+            assert (await off(lambda: visitor.ask("GET", "/api/people")))[0] == 200
+            assert (await off(lambda: visitor.ask("GET", "/", Cookie=None)))[0] == 200
+            await visit(alone)
+        for stream in half:
+            await stream.aclose()
 
 
 @pytest.mark.slow
-async def test_only_what_a_person_signs_is_taken(place: Path) -> None:
-    async with pair(place) as houses:
-        visitor = await visit(houses[SOUTH])
-        genesis = await houses[SOUTH].ask(
-            lambda client: client.record(client.coalition()["epoch_id"]), "reader"
-        )
-        said = await off(lambda: visitor.ask("POST", "/api/records", {"record": genesis["record"]}))
-        assert (said[0], said[1]["code"]) == (422, "kind_not_taken")
-        reader = await visit(houses[SOUTH], "reader")
-        said = await off(lambda: reader.ask("POST", "/api/records", {"record": genesis["record"]}))
-        assert (said[0], said[1]["code"]) == (403, "role_forbidden")
-        # A record whose signature is not that of its key is refused as everywhere.
-        asked = await submit(houses[NORTH], pooled(inputs=[], purpose="care"))
-        intent = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
-        broken = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
-        said = await off(lambda: visitor.ask("POST", "/api/records", {"record": broken}))
-        assert (said[0], said[1]["code"]) == (422, "record_unreadable")
+async def test_only_what_a_person_signs_is_taken(houses):
+    visitor = await visit(houses[SOUTH])
+    genesis = await houses[SOUTH].ask(lambda client: client.record(client.coalition()["epoch_id"]), "reader")
+    form = {"record": genesis["record"]}
+    assert await visitor.refusal("POST", "/api/records", form) == (422, "kind_not_taken")
+    reader = await visit(houses[SOUTH], "reader")
+    assert await reader.refusal("POST", "/api/records", form) == (403, "role_forbidden")
+    # A record whose signature is not that of its key is refused as everywhere.
+    asked = await submit(houses[NORTH], pooled(inputs=[], purpose="care"))
+    intent = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
+    broken = base64.b64encode(base64.b64decode(intent["record"])[:-1]).decode()
+    assert await visitor.refusal("POST", "/api/records", {"record": broken}) == (422, "record_unreadable")
 
 
 # Settings and the command
 
 
 @pytest.mark.slow
-async def test_the_command_prints_a_link_for_who_may(place: Path) -> None:
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
-    async with inhabited(homes) as houses:
-        home = houses[NORTH].home.path
-        said = await off(lambda: comity("page", "--home", home))
-        assert "http://127.0.0.1:" in said.output
-        assert "#code=" in said.output
-        assert "submit what is signed there" in said.output
-        made = (await off(lambda: comity("page", "--look-only", "--json", "--home", home))).json
-        assert (made["role"], made["seconds"]) == ("reader", 120)
+async def test_the_command_prints_a_link_for_who_may(alone):
+    home = alone.home.path
+    said = await off(lambda: comity("page", "--home", home))
+    assert "http://127.0.0.1:" in said.output
+    assert "#code=" in said.output
+    assert "submit what is signed there" in said.output
+    made = (await off(lambda: comity("page", "--look-only", "--json", "--home", home))).json
+    assert (made["role"], made["seconds"]) == ("reader", 120)
 
 
 async def test_a_node_without_a_page_says_how_to_have_one(place: Path) -> None:

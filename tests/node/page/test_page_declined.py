@@ -95,79 +95,70 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
             assert requester.errors == []
 
 
-async def test_who_declined_takes_it_back_or_approves(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            asked = await ask_for_pooled(north)
-            await enter(screen, south)
-            await officer(screen, south, place)
+async def test_who_declined_takes_it_back_or_approves(screen, houses, asked):
+    north = houses[NORTH]
 
-            def taken_back(page: Page) -> None:
-                look_at(page, asked.intent)
-                decline(page, "too early")
-                page.locator("#declined button", has_text="Withdraw it").click()
-                page.locator("#outcome", has_text="was withdrawn").wait_for()
-                page.locator("#declined").wait_for(state="detached")
+    def taken_back(page: Page) -> None:
+        look_at(page, asked.intent)
+        decline(page, "too early")
+        page.locator("#declined button", has_text="Withdraw it").click()
+        page.locator("#outcome", has_text="was withdrawn").wait_for()
+        page.locator("#declined").wait_for(state="detached")
 
-            await screen.do(taken_back)
-            await screen.do(partial(decline, reason="still too early"))
-            await screen.do(approve)
-            said: Any = await north.ask(lambda client: client.step(asked.intent, 10.0))
-            assert said.outcome == "execute"
-            await screen.do(lambda page: page.locator("#declined").wait_for(state="detached"))
-            assert screen.errors == []
+    await screen.do(taken_back)
+    await screen.do(partial(decline, reason="still too early"))
+    await screen.do(approve)
+    said: Any = await north.ask(lambda client: client.step(asked.intent, 10.0))
+    assert said.outcome == "execute"
+    await screen.do(lambda page: page.locator("#declined").wait_for(state="detached"))
+    assert screen.errors == []
 
 
-async def test_what_is_being_written_and_chosen_outlives_news(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            asked = await ask_for_pooled(north)
-            await enter(screen, south)
-            public = await make_key(screen)
-            for number in range(2):
-                await issue(south, place, public, subject=f"operator/{number}")
+async def test_what_is_being_written_and_chosen_outlives_news(place, screen, houses):
+    north, south = houses[NORTH], houses[SOUTH]
+    asked = await ask_for_pooled(north)
+    await enter(screen, south)
+    public = await make_key(screen)
+    for number in range(2):
+        await issue(south, place, public, subject=f"operator/{number}")
 
-            def written(page: Page) -> list[str]:
-                look_at(page, asked.intent)
-                page.locator("#credential").select_option(index=1)
-                chosen = page.locator("#credential").input_value()
-                page.locator("#approve").click()
-                tomorrow = f"{datetime.now(UTC) + timedelta(days=1):%Y-%m-%dT%H:%M}"
-                page.locator("#until").fill(tomorrow)
-                page.locator("#back").click()
-                page.locator("#decline").click()
-                page.locator("#reason").press_sequentially("no dates")
-                unfold(page)
-                page.locator("summary", has_text="approval_missing").focus()
-                return [chosen, tomorrow, "no dates"]
+    def written(page: Page) -> list[str]:
+        look_at(page, asked.intent)
+        page.locator("#credential").select_option(index=1)
+        chosen = page.locator("#credential").input_value()
+        page.locator("#approve").click()
+        tomorrow = f"{datetime.now(UTC) + timedelta(days=1):%Y-%m-%dT%H:%M}"
+        page.locator("#until").fill(tomorrow)
+        page.locator("#back").click()
+        page.locator("#decline").click()
+        page.locator("#reason").press_sequentially("no dates")
+        unfold(page)
+        page.locator("summary", has_text="approval_missing").focus()
+        return [chosen, tomorrow, "no dates"]
 
-            def kept(page: Page) -> list[str]:
-                # A credential more is a line more for each that cannot be used, and an option for each that can.
-                assert "approval_missing" in page.locator("summary:focus").inner_text()
-                reason = page.locator("#reason").input_value()
-                page.locator("#back").click()
-                page.locator("#credential option").nth(2).wait_for(state="attached")
-                chosen = page.locator("#credential").input_value()
-                page.locator("#approve").click()
-                return [chosen, page.locator("#until").input_value(), reason]
+    def kept(page: Page) -> list[str]:
+        # A credential more is a line more for each that cannot be used, and an option for each that can.
+        assert "approval_missing" in page.locator("summary:focus").inner_text()
+        reason = page.locator("#reason").input_value()
+        page.locator("#back").click()
+        page.locator("#credential option").nth(2).wait_for(state="attached")
+        chosen = page.locator("#credential").input_value()
+        page.locator("#approve").click()
+        return [chosen, page.locator("#until").input_value(), reason]
 
-            before = await screen.do(written)
-            await issue(south, place, public, subject="operator/2")
-            assert await screen.do(kept) == before
+    before = await screen.do(written)
+    await issue(south, place, public, subject="operator/2")
+    assert await screen.do(kept) == before
 
-            def asks_why(page: Page) -> None:
-                page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
-                page.locator("summary", has_text="needs an approval").first.wait_for(state="attached")
-                page.locator("#why-name").fill("pat")
+    def asks_why(page: Page) -> None:
+        page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
+        page.locator("summary", has_text="needs an approval").first.wait_for(state="attached")
+        page.locator("#why-name").fill("pat")
 
-            await screen.do(asks_why)
-            await north.ask(lambda client: client.withdraw_intent(WithdrawalForm(asked.intent)), "operator")
-            await screen.do(
-                lambda page: page.locator("summary", has_text="needed an approval").first.wait_for(
-                    state="attached"
-                )
-            )
-            assert await screen.do(lambda page: page.locator("#why-name").input_value()) == "pat"
-            assert screen.errors == []
+    await screen.do(asks_why)
+    await north.ask(lambda client: client.withdraw_intent(WithdrawalForm(asked.intent)), "operator")
+    await screen.do(
+        lambda page: page.locator("summary", has_text="needed an approval").first.wait_for(state="attached")
+    )
+    assert await screen.do(lambda page: page.locator("#why-name").input_value()) == "pat"
+    assert screen.errors == []

@@ -6,112 +6,105 @@ import json
 from base64 import b64decode
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 from playwright.sync_api import Page, Route
 
 from api_calls import equip, make, released, step, submit
-from browser import Browsers
 from comity.node.client import InputForm, OutputForm, ReleaseForm
 from comity.protocol.bodies.engine_media_types import engine_type
 from comity.protocol.exchange.sidecar import decode_sidecar
-from houses import found, inhabited
-from page_visits import enter, go, pair, with_page
+from page_visits import enter, go
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 HOSTILE = '<img src=x onerror="document.title=1">'
 
 
-async def test_a_lineage_is_drawn_back_through_a_partner(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            sidecar = await released(north)
-            await equip(south)
-            read = InputForm(f"{NORTH}/released", sidecar=sidecar)
-            own = await make(south, await submit(south, step("plain/a", inputs=[read])), b"a")
-            await enter(screen, south)
+async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
+    north, south = houses[NORTH], houses[SOUTH]
+    sidecar = await released(north)
+    await equip(south)
+    read = InputForm(f"{NORTH}/released", sidecar=sidecar)
+    own = await make(south, await submit(south, step("plain/a", inputs=[read])), b"a")
+    await enter(screen, south)
 
-            def drawn(page: Page) -> Any:
-                page.evaluate("location.hash = '#/why/plain/a'")
-                page.locator("#to-lineage").click()
-                page.locator("#drawing").wait_for()
-                boxes = page.locator(".box")
-                assert page.locator(".lane-name").all_text_contents() == [NORTH, SOUTH]
-                tops = [box.bounding_box()["y"] for box in boxes.all()]
-                assert tops[0] > page.locator(".lane").last.bounding_box()["y"] > tops[1]
-                assert page.locator(".step").all_inner_texts() == [
-                    "allowed",
-                    "allowed in part\nwithheld\ninst\nage\nmeal_cal\n1 condition",
-                ]
-                places = [each.bounding_box()["x"] for each in boxes.all()]
-                return boxes.all_inner_texts(), places, page.locator("#ancestors li").all_inner_texts()
+    def drawn(page: Page) -> Any:
+        page.evaluate("location.hash = '#/why/plain/a'")
+        page.locator("#to-lineage").click()
+        page.locator("#drawing").wait_for()
+        boxes = page.locator(".box")
+        assert page.locator(".lane-name").all_text_contents() == [NORTH, SOUTH]
+        tops = [box.bounding_box()["y"] for box in boxes.all()]
+        assert tops[0] > page.locator(".lane").last.bounding_box()["y"] > tops[1]
+        assert page.locator(".step").all_inner_texts() == [
+            "allowed",
+            "allowed in part\nwithheld\ninst\nage\nmeal_cal\n1 condition",
+        ]
+        places = [each.bounding_box()["x"] for each in boxes.all()]
+        return boxes.all_inner_texts(), places, page.locator("#ancestors li").all_inner_texts()
 
-            boxes, places, told = await screen.do(drawn)
-            assert [each.split("\n")[:2] for each in boxes] == [
-                ["plain/a", "version 1"],
-                ["released", "version 1"],
-                ["patients", "version 1"],
-            ]
-            assert places == sorted(places, reverse=True)
-            assert told[0] == f"plain/a of {SOUTH}, version 1: allowed, made from {NORTH}/released"
-            assert told[1].splitlines()[:2] == [
-                f"released of {NORTH}, version 1: allowed in part, made from patients",
-                "Withheld: inst, age and meal_cal",
-            ]
+    boxes, places, told = await screen.do(drawn)
+    assert [each.split("\n")[:2] for each in boxes] == [
+        ["plain/a", "version 1"],
+        ["released", "version 1"],
+        ["patients", "version 1"],
+    ]
+    assert places == sorted(places, reverse=True)
+    assert told[0] == f"plain/a of {SOUTH}, version 1: allowed, made from {NORTH}/released"
+    assert told[1].splitlines()[:2] == [
+        f"released of {NORTH}, version 1: allowed in part, made from patients",
+        "Withheld: inst, age and meal_cal",
+    ]
 
-            def partners(page: Page) -> str:
-                page.evaluate("name => { location.hash = `#/why/${name}` }", f"{NORTH}/released")
-                page.locator("article .because").wait_for()
-                return page.locator("article").inner_text()
+    def partners(page: Page) -> str:
+        page.evaluate("name => { location.hash = `#/why/${name}` }", f"{NORTH}/released")
+        page.locator("article .because").wait_for()
+        return page.locator("article").inner_text()
 
-            assert "The organizations have allowed a part of it." in await screen.do(partners)
+    assert "The organizations have allowed a part of it." in await screen.do(partners)
 
-            def used(page: Page) -> list[str]:
-                page.locator("#to-uses").click()
-                page.locator("#made").wait_for()
-                return page.locator("main li").all_inner_texts()
+    def used(page: Page) -> list[str]:
+        page.locator("#to-uses").click()
+        page.locator("#made").wait_for()
+        return page.locator("main li").all_inner_texts()
 
-            use, made = await screen.do(used)
-            assert use.startswith(f"An automated pipeline of {SOUTH}, for the purpose ")
-            assert ", to make plain/a: once, last " in use
-            assert made.startswith("plain/a, last ")
-            copy = ReleaseForm(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
-            assert (await south.ask(lambda client: client.releasable(copy))).record
+    use, made = await screen.do(used)
+    assert use.startswith(f"An automated pipeline of {SOUTH}, for the purpose ")
+    assert ", to make plain/a: once, last " in use
+    assert made.startswith("plain/a, last ")
+    copy = ReleaseForm(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
+    assert (await south.ask(lambda client: client.releasable(copy))).record
 
-            def copied(page: Page) -> str:
-                page.evaluate("location.hash = '#/uses/30/plain/a'")
-                return page.locator("#copies li").inner_text()
+    def copied(page: Page) -> str:
+        page.evaluate("location.hash = '#/uses/30/plain/a'")
+        return page.locator("#copies li").inner_text()
 
-            assert f"{NORTH} got a copy of version 1, " in await screen.do(copied)
-            assert screen.errors == []
+    assert f"{NORTH} got a copy of version 1, " in await screen.do(copied)
+    assert screen.errors == []
 
 
-async def test_a_column_is_called_withheld_only_if_the_record_shows_it(place: Path, at: Browsers) -> None:
+async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, houses):
     def arrow(page: Page, version: str) -> str:
         page.evaluate("version => { location.hash = `#/lineage/${version}` }", version)
         page.locator(f"#a-{version[:16]}").wait_for()
         return page.inner_text(".step")
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            await enter(screen, north, "reader")
-            for words, media_type, columns in (
-                ("withheld", engine_type("duckdb", is_applied=True), ["time"]),
-                ("checked as absent", engine_type("duckdb", is_applied=False), ["time"]),
-                ("not allowed,\nbut not checked", "text/csv", []),
-            ):
-                output = OutputForm("released", columns=["age", "time"], media_type=media_type)
-                answer = await submit(
-                    north, step("released", run=words[:3], outputs=[output], purpose="survival_study")
-                )
-                answer = replace(answer, outputs=[replace(answer.outputs[0], columns=columns)])
-                version = decode_sidecar(b64decode(await make(north, answer, b"x", media_type))).actuation
-                assert f"\n{words}\nage\n" in await screen.do(partial(arrow, version=version.hex()))
+    north = houses[NORTH]
+    await enter(screen, north, "reader")
+    for words, media_type, columns in (
+        ("withheld", engine_type("duckdb", is_applied=True), ["time"]),
+        ("checked as absent", engine_type("duckdb", is_applied=False), ["time"]),
+        ("not allowed,\nbut not checked", "text/csv", []),
+    ):
+        output = OutputForm("released", columns=["age", "time"], media_type=media_type)
+        answer = await submit(
+            north, step("released", run=words[:3], outputs=[output], purpose="survival_study")
+        )
+        answer = replace(answer, outputs=[replace(answer.outputs[0], columns=columns)])
+        version = decode_sidecar(b64decode(await make(north, answer, b"x", media_type))).actuation
+        assert f"\n{words}\nage\n" in await screen.do(partial(arrow, version=version.hex()))
 
 
 def many(count: int) -> dict[str, Any]:
@@ -144,58 +137,53 @@ def many(count: int) -> dict[str, Any]:
     }
 
 
-async def test_a_lineage_of_hundreds_is_drawn_in_part_and_listed(place: Path, at: Browsers) -> None:
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
+async def test_a_lineage_of_hundreds_is_drawn_in_part_and_listed(at, alone):
     with at.screen(viewport={"width": 360, "height": 740}) as screen:
-        async with inhabited(homes) as houses:
-            await enter(screen, houses[NORTH])
+        await enter(screen, alone)
 
-            def look(page: Page) -> None:
-                def answer(route: Route) -> None:
-                    route.fulfill(body=json.dumps(many(500)), content_type="application/json")
+        def look(page: Page) -> None:
+            def answer(route: Route) -> None:
+                route.fulfill(body=json.dumps(many(500)), content_type="application/json")
 
-                page.route("**/api/lineage?*", answer)
-                page.evaluate("location.hash = '#/lineage/x'")
-                page.locator("#drawing").wait_for()
-                assert page.locator(".box").count() == 24
-                arrow = page.locator(".step").last.inner_text()
-                assert "in 3 of 1,000\nnot allowed,\nbut not checked\nin some versions" in arrow
-                assert arrow.endswith("and 27 more\n1 condition\n2 inputs not drawn")
-                assert page.locator("#ancestors li").count() == 500
-                said = page.locator("main").inner_text()
-                assert "The drawing has 24 of the nearest data sets. The list has 476 more." in said
-                assert "7 more distant data sets are not listed." in said
-                assert HOSTILE in said
-                assert page.locator("main img").count() == 0
-                assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-                # The data set itself is seen first, and the keyboard reaches the rest.
-                assert page.evaluate("document.getElementById('drawing').scrollLeft") > 0
-                page.locator("#drawing").focus()
+            page.route("**/api/lineage?*", answer)
+            page.evaluate("location.hash = '#/lineage/x'")
+            page.locator("#drawing").wait_for()
+            assert page.locator(".box").count() == 24
+            arrow = page.locator(".step").last.inner_text()
+            assert "in 3 of 1,000\nnot allowed,\nbut not checked\nin some versions" in arrow
+            assert arrow.endswith("and 27 more\n1 condition\n2 inputs not drawn")
+            assert page.locator("#ancestors li").count() == 500
+            said = page.locator("main").inner_text()
+            assert "The drawing has 24 of the nearest data sets. The list has 476 more." in said
+            assert "7 more distant data sets are not listed." in said
+            assert HOSTILE in said
+            assert page.locator("main img").count() == 0
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            # The data set itself is seen first, and the keyboard reaches the rest.
+            assert page.evaluate("document.getElementById('drawing').scrollLeft") > 0
+            page.locator("#drawing").focus()
 
-            await screen.do(look)
-            assert screen.errors == []
+        await screen.do(look)
+        assert screen.errors == []
 
 
-async def test_decisions_are_charted_by_day(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            await make(north, await submit(north, step("plain/a")), b"a")
-            await released(north)
-            await submit(north, step("forbidden/list", run="run-2"))
-            await enter(screen, north)
+async def test_decisions_are_charted_by_day(screen, houses):
+    north = houses[NORTH]
+    await make(north, await submit(north, step("plain/a")), b"a")
+    await released(north)
+    await submit(north, step("forbidden/list", run="run-2"))
+    await enter(screen, north)
 
-            def look(page: Page) -> str:
-                go(page, "Decided")
-                page.locator("#chart summary").click()
-                assert page.locator("#chart g").count() == 90
-                return page.locator("#chart").inner_text()
+    def look(page: Page) -> str:
+        go(page, "Decided")
+        page.locator("#chart summary").click()
+        assert page.locator("#chart g").count() == 90
+        return page.locator("#chart").inner_text()
 
-            said = await screen.do(look)
-            assert "Requests of the last 90 days: 2 allowed, 1 allowed in part, 1 refused." in said
-            # Midnight may pass between the steps.
-            _, *days = (line.split("\t")[1:] for line in said.splitlines() if line.count("\t") == 3)
-            assert [sum(map(int, column)) for column in zip(*days, strict=True)] == [2, 1, 1]
-            assert "still counting" not in said
-            assert screen.errors == []
+    said = await screen.do(look)
+    assert "Requests of the last 90 days: 2 allowed, 1 allowed in part, 1 refused." in said
+    # Midnight may pass between the steps.
+    _, *days = (line.split("\t")[1:] for line in said.splitlines() if line.count("\t") == 3)
+    assert [sum(map(int, column)) for column in zip(*days, strict=True)] == [2, 1, 1]
+    assert "still counting" not in said
+    assert screen.errors == []

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page
 
 from api_calls import WAYS_FOR_CARE, found_wrong, submit
-from browser import Browsers
 from page_visits import approve, ask_for_pooled, enter, go, look_at, officer, pair, pooled
 from world import NORTH, SOUTH, policy_body
 
@@ -22,7 +20,7 @@ LIMITS = {
 }
 
 
-async def test_a_list_that_is_cut_says_so(place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_list_that_is_cut_says_so(place, monkeypatch, screen):
     for name, most in LIMITS.items():
         monkeypatch.setattr(f"comity.node.{name}", most)
 
@@ -34,20 +32,19 @@ async def test_a_list_that_is_cut_says_so(place: Path, at: Browsers, monkeypatch
 
         return look
 
-    with at.screen() as screen:
-        async with pair(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            await found_wrong(north)
-            await enter(screen, north)
-            await screen.do(says("Data sets that have problems and are not listed: 1."))
-            await screen.do(says("Older decisions are not listed.", "Decided"))
-            asked = await ask_for_pooled(north)
-            assert (await submit(north, pooled(run="run-2", inputs=[]))).outcome == "defer"
-            await screen.do(says("Requests that wait and are not listed: 1.", "Waiting"))
-            await screen.do(lambda page: page.locator("#count", has_text="2").wait_for())
-            await enter(screen, south)
-            await officer(screen, south, place)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await screen.do(approve)
-            await screen.do(says("Older approvals are not listed.", "Your key"))
-            assert screen.errors == []
+    async with pair(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as houses:
+        north, south = houses[NORTH], houses[SOUTH]
+        await found_wrong(north)
+        await enter(screen, north)
+        await screen.do(says("Data sets that have problems and are not listed: 1."))
+        await screen.do(says("Older decisions are not listed.", "Decided"))
+        asked = await ask_for_pooled(north)
+        assert (await submit(north, pooled(run="run-2", inputs=[]))).outcome == "defer"
+        await screen.do(says("Requests that wait and are not listed: 1.", "Waiting"))
+        await screen.do(lambda page: page.locator("#count", has_text="2").wait_for())
+        await enter(screen, south)
+        await officer(screen, south, place)
+        await screen.do(lambda page: look_at(page, asked.intent))
+        await screen.do(approve)
+        await screen.do(says("Older approvals are not listed.", "Your key"))
+        assert screen.errors == []

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 import pytest
 from playwright.sync_api import Page
 
 from api_calls import equip, submit_record
-from browser import Browsers
 from comity.node.client import (
     LaunchAnswer,
     LaunchedStep,
@@ -68,51 +66,50 @@ def signed(page: Page) -> str:
     return f"{shown}\n{page.locator('#named').inner_text()}"
 
 
-async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place: Path, at: Browsers) -> None:
+async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen):
     homes = found(place, (NORTH,), policy=policy_body(RULES + TICKETED))
     with_page(homes[NORTH])
-    with at.screen() as screen:
-        async with inhabited(homes) as houses:
-            north = houses[NORTH]
-            await equip(north)
-            (held,) = (await launch(north, wait_s=0.3)).steps
-            assert (held.outcome, [need.code for need in held.needs]) == ("defer", ["launch_ticket"])
-            assert (await standing(north)).standing == "waits"
+    async with inhabited(homes) as houses:
+        north = houses[NORTH]
+        await equip(north)
+        (held,) = (await launch(north, wait_s=0.3)).steps
+        assert (held.outcome, [need.code for need in held.needs]) == ("defer", ["launch_ticket"])
+        assert (await standing(north)).standing == "waits"
 
-            # A ticket that does not cover the run would end it, so it is not kept.
-            create_key(place / "other.pem")
-            wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
-            wish = dataclasses.replace(wish, public=companion(place / "other.pem"))
-            credential, _ = sign_credential(hand_of(north.home), wish)
-            await submit_record(north, credential)
-            other = hand_of(north.home).holder(place / "other.pem", credential)
-            with pytest.raises(NodeError, match="run run-1 would be refused with this ticket"):
-                await submit_record(north, launch_ticket(other, TicketWords("run-1", "study", ("**",))))
-            assert (await standing(north)).standing == "waits"
+        # A ticket that does not cover the run would end it, so it is not kept.
+        create_key(place / "other.pem")
+        wish = CredentialOptions("operator/other", "person", ("data-steward",), assets=("other",))
+        wish = dataclasses.replace(wish, public=companion(place / "other.pem"))
+        credential, _ = sign_credential(hand_of(north.home), wish)
+        await submit_record(north, credential)
+        other = hand_of(north.home).holder(place / "other.pem", credential)
+        with pytest.raises(NodeError, match="run run-1 would be refused with this ticket"):
+            await submit_record(north, launch_ticket(other, TicketWords("run-1", "study", ("**",))))
+        assert (await standing(north)).standing == "waits"
 
-            await enter(screen, north)
-            public = await make_key(screen)
-            # Somebody who may approve, but may not make anything.
-            await issue(north, place, public, subject="operator/looks")
-            await screen.do(lambda page: look_at(page, held.intent))
-            why_not = await screen.do(lambda page: page.locator("#naming-why-not").inner_text())
-            assert "operator/looks" in why_not
+        await enter(screen, north)
+        public = await make_key(screen)
+        # Somebody who may approve, but may not make anything.
+        await issue(north, place, public, subject="operator/looks")
+        await screen.do(lambda page: look_at(page, held.intent))
+        why_not = await screen.do(lambda page: page.locator("#naming-why-not").inner_text())
+        assert "operator/looks" in why_not
 
-            rights = {"classes": ("data-steward",), "actions": ("materialize",), "assets": ("survival",)}
-            await issue(north, place, public, subject="operator/clicks", **rights)
-            await screen.do(lambda page: page.locator("#name-run").wait_for())
-            said = await screen.do(signed)
-            for word in ("operator/clicks", "run-1", "study", f"{NORTH}/survival", f"{NORTH}/plain/report"):
-                assert word in said, word
-            assert "You have signed the run" in said
+        rights = {"classes": ("data-steward",), "actions": ("materialize",), "assets": ("survival",)}
+        await issue(north, place, public, subject="operator/clicks", **rights)
+        await screen.do(lambda page: page.locator("#name-run").wait_for())
+        said = await screen.do(signed)
+        for word in ("operator/clicks", "run-1", "study", f"{NORTH}/survival", f"{NORTH}/plain/report"):
+            assert word in said, word
+        assert "You have signed the run" in said
 
-            # Its queue is told, and asks again with the ticket: the run goes on under the person's credential.
-            ready = await standing(north)
-            assert ready.standing == "ready"
-            ticket = decode_record(base64.b64decode(ready.ticket))
-            assert ticket.header.kind == "launch_ticket"
-            (made,) = (await launch(north, ticket=ready.ticket)).steps
-            assert made.outcome == "execute"
-            shown = await north.ask(lambda client: client.intent(made.intent), "reader")
-            assert shown["requester"] == f"spiffe://{NORTH}/operator/clicks"
-            assert screen.errors == []
+        # Its queue is told, and asks again with the ticket: the run goes on under the person's credential.
+        ready = await standing(north)
+        assert ready.standing == "ready"
+        ticket = decode_record(base64.b64decode(ready.ticket))
+        assert ticket.header.kind == "launch_ticket"
+        (made,) = (await launch(north, ticket=ready.ticket)).steps
+        assert made.outcome == "execute"
+        shown = await north.ask(lambda client: client.intent(made.intent), "reader")
+        assert shown["requester"] == f"spiffe://{NORTH}/operator/clicks"
+        assert screen.errors == []

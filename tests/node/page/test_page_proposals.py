@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,7 +10,6 @@ import trio
 from playwright.sync_api import Page
 
 from api_calls import equip, make, step, submit, submit_record
-from browser import Browsers
 from comity.node.cli.membership.coalition_proposals import submit_draft
 from comity.node.client import InputForm
 from comity.node.client.governance_forms import DeclineForm
@@ -39,59 +37,54 @@ def propose(house: RunningHouse, file: CoalitionFile) -> str:
     return submit_draft(hand_of(house.home), file, reason="study_grows")["draft"]
 
 
-async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(
-    place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north, south = houses[NORTH], houses[SOUTH]
-            newcomer = make_member(place, EAST)
-            file = sign(drafted(north, publishers=(NORTH,), cards=[card_of(newcomer)]), newcomer)
-            made = await trio.to_thread.run_sync(propose, north, file)
-            await enter(screen, south)
+async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place, monkeypatch, screen):
+    async with pair(place) as houses:
+        north, south = houses[NORTH], houses[SOUTH]
+        newcomer = make_member(place, EAST)
+        file = sign(drafted(north, publishers=(NORTH,), cards=[card_of(newcomer)]), newcomer)
+        made = await trio.to_thread.run_sync(propose, north, file)
+        await enter(screen, south)
 
-            def look(page: Page) -> str:
-                go(page, "Waiting")
-                page.get_by_text("Changes of the coalition").wait_for(timeout=1000 * DEADLINE_S)
-                return page.locator("main").inner_text()
+        def look(page: Page) -> str:
+            go(page, "Waiting")
+            page.get_by_text("Changes of the coalition").wait_for(timeout=1000 * DEADLINE_S)
+            return page.locator("main").inner_text()
 
-            said = await screen.do(look)
-            assert f"{NORTH} proposes: {EAST} joins" in said
-            assert "; other members publish reference values." in said
-            assert f"Signatures of newcomers do not count towards these: {EAST}" in said
-            assert "study_grows" in said
-            assert "comity coalition proposals" in said
+        said = await screen.do(look)
+        assert f"{NORTH} proposes: {EAST} joins" in said
+        assert "; other members publish reference values." in said
+        assert f"Signatures of newcomers do not count towards these: {EAST}" in said
+        assert "study_grows" in said
+        assert "comity coalition proposals" in said
 
-            # A member may run a node that signs free text.
-            monkeypatch.setattr(proposing, "_require_reason", lambda _: None)
-            declining = DeclineForm(made, HOSTILE)
-            await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
+        # A member may run a node that signs free text.
+        monkeypatch.setattr(proposing, "_require_reason", lambda _: None)
+        declining = DeclineForm(made, HOSTILE)
+        await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
 
-            def look_again(page: Page) -> str:
-                page.get_by_text("declined by").wait_for(timeout=1000 * DEADLINE_S)
-                assert page.locator("main img").count() == 0
-                return page.locator("main").inner_text()
+        def look_again(page: Page) -> str:
+            page.get_by_text("declined by").wait_for(timeout=1000 * DEADLINE_S)
+            assert page.locator("main img").count() == 0
+            return page.locator("main").inner_text()
 
-            said = await screen.do(look_again)
-            assert f"{SOUTH} ({HOSTILE})" in said
-            assert "Only one of them" not in said
-            await trio.to_thread.run_sync(propose, south, drafted(south, publishers=(NORTH,)))
-            await screen.do(
-                lambda page: page.get_by_text("Only one of them").wait_for(timeout=1000 * DEADLINE_S)
-            )
+        said = await screen.do(look_again)
+        assert f"{SOUTH} ({HOSTILE})" in said
+        assert "Only one of them" not in said
+        await trio.to_thread.run_sync(propose, south, drafted(south, publishers=(NORTH,)))
+        await screen.do(lambda page: page.get_by_text("Only one of them").wait_for(timeout=1000 * DEADLINE_S))
 
-            # The owner of an input leaves while a request waits.
-            await equip(south)
-            await make(north, await submit(north, step("patients", purpose="care")), b"p")
-            asked = await submit(south, pooled(inputs=[InputForm(f"{NORTH}/patients")], purpose="care"))
-            left = sign(drafted(north, without=NORTH), south.home)
-            await submit_record(south, left.epochs[-1])
+        # The owner of an input leaves while a request waits.
+        await equip(south)
+        await make(north, await submit(north, step("patients", purpose="care")), b"p")
+        asked = await submit(south, pooled(inputs=[InputForm(f"{NORTH}/patients")], purpose="care"))
+        left = sign(drafted(north, without=NORTH), south.home)
+        await submit_record(south, left.epochs[-1])
 
-            def against(page: Page) -> str:
-                look_at(page, asked.intent)
-                page.locator("#warnings", has_text="has left the coalition").wait_for()
-                return page.locator("#warnings").inner_text()
+        def against(page: Page) -> str:
+            look_at(page, asked.intent)
+            page.locator("#warnings", has_text="has left the coalition").wait_for()
+            return page.locator("#warnings").inner_text()
 
-            said = await screen.do(against)
-            assert f"{NORTH} owns an input and must consent, but has left the coalition." in said
-            assert screen.errors == []
+        said = await screen.do(against)
+        assert f"{NORTH} owns an input and must consent, but has left the coalition." in said
+        assert screen.errors == []

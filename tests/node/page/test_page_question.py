@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
 from playwright.sync_api import Page, Route
 
 from api_calls import submit_record
-from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
 from comity.protocol.bodies.governance import Revocation
 from houses import RunningHouse, hand_of
-from page_visits import ask_for_pooled, enter, go, issue, look_at, make_key, officer, pair
+from page_visits import ask_for_pooled, enter, go, issue, look_at, make_key
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -26,7 +24,7 @@ async def approvals(house: RunningHouse, intent: str) -> list[Any]:
     return rows
 
 
-async def test_one_answer_signs_once(place: Path, at: Browsers) -> None:
+async def test_one_answer_signs_once(screen, houses, asked):
     def second_click(page: Page) -> list[str]:
         """Of a double one on *Approve*, where the button that signs has come to stand by then."""
         look_at(page, asked.intent)
@@ -46,20 +44,15 @@ async def test_one_answer_signs_once(place: Path, at: Browsers) -> None:
         page.keyboard.up("Enter")
         page.locator("#outcome", has_text="submitted").wait_for()
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            south = houses[SOUTH]
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, south)
-            await officer(screen, south, place)
-            # Whoever signs asks for the time first.
-            assert await screen.do(second_click) == []
-            await screen.do(held_down)
-            assert len(await approvals(south, asked.intent)) == 1
-            assert screen.errors == []
+    south = houses[SOUTH]
+    # Whoever signs asks for the time first.
+    assert await screen.do(second_click) == []
+    await screen.do(held_down)
+    assert len(await approvals(south, asked.intent)) == 1
+    assert screen.errors == []
 
 
-async def test_the_title_and_the_question_are_of_what_was_signed(place: Path, at: Browsers) -> None:
+async def test_the_title_and_the_question_are_of_what_was_signed(screen, asked):
     """Not of what the node says beside it."""
 
     def another(route: Route) -> None:
@@ -80,43 +73,36 @@ async def test_the_title_and_the_question_are_of_what_was_signed(place: Path, at
         page.locator("#approve").click()
         return [page.locator(each).inner_text() for each in ("#title", "#sure")]
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
-            sentence, asked_last = await screen.do(question)
-            assert sentence == "Request to make pooled"
-            assert "somebody else" not in asked_last
-            assert f"{NORTH} may make pooled for the purpose survival_study," in asked_last
+    sentence, asked_last = await screen.do(question)
+    assert sentence == "Request to make pooled"
+    assert "somebody else" not in asked_last
+    assert f"{NORTH} may make pooled for the purpose survival_study," in asked_last
 
 
-async def test_nobody_signs_as_somebody_else_than_was_chosen(place: Path, at: Browsers) -> None:
+async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, houses):
     def choose(page: Page) -> None:
         look_at(page, asked.intent)
         page.locator("#credential").select_option(chosen.id.hex())
         page.locator("#approve").click()
         page.locator("#sign").wait_for()
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            south = houses[SOUTH]
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, south)
-            public = await make_key(screen)
-            await issue(south, place, public, subject="operator/1")
-            chosen = await issue(south, place, public, subject="operator/2")
-            await screen.do(choose)
-            organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
-            body = Revocation(salt=NO_SALT, reason="withdrawn")
-            taken = organization.write("revocation", body, int(time.time()), subject=(chosen.id,))
-            await submit_record(south, taken)
-            await screen.do(lambda page: page.locator("text=You answer as").wait_for())
-            assert await screen.do(lambda page: page.locator("#sign").count()) == 0
-            assert screen.errors == []
+    south = houses[SOUTH]
+    asked = await ask_for_pooled(houses[NORTH])
+    await enter(screen, south)
+    public = await make_key(screen)
+    await issue(south, place, public, subject="operator/1")
+    chosen = await issue(south, place, public, subject="operator/2")
+    await screen.do(choose)
+    organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
+    body = Revocation(salt=NO_SALT, reason="withdrawn")
+    taken = organization.write("revocation", body, int(time.time()), subject=(chosen.id,))
+    await submit_record(south, taken)
+    await screen.do(lambda page: page.locator("text=You answer as").wait_for())
+    assert await screen.do(lambda page: page.locator("#sign").count()) == 0
+    assert screen.errors == []
 
 
-async def test_who_went_on_before_the_answer_is_told_it(place: Path, at: Browsers) -> None:
+async def test_who_went_on_before_the_answer_is_told_it(screen, houses, asked):
     """What somebody signed may not have arrived: whoever looks at something else by then has to know."""
 
     def sign_and_leave(page: Page) -> None:
@@ -132,10 +118,5 @@ async def test_who_went_on_before_the_answer_is_told_it(place: Path, at: Browser
         go(page, "Connected")
         page.locator("#status", has_text="Not submitted").wait_for(state="hidden")
 
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
-            await screen.do(sign_and_leave)
-            assert await approvals(houses[SOUTH], asked.intent) == []
+    await screen.do(sign_and_leave)
+    assert await approvals(houses[SOUTH], asked.intent) == []

@@ -12,13 +12,10 @@ import msgspec
 import pytest
 from playwright.sync_api import Page
 
-from browser import Browsers, Screen
 from comity.node.home.keystore import create_key
 from comity.node.page import views as page_views
 from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
-from houses import found, inhabited
-from page_visits import enter, go, import_key, with_page
-from world import NORTH
+from page_visits import enter, go, import_key
 
 pytestmark = pytest.mark.xdist_group("browser")
 VECTORS = Path(__file__).resolve().parents[2] / "vectors"
@@ -95,17 +92,8 @@ def vector(kind: str) -> Any:
     return json.loads((VECTORS / f"records/{kind}.json").read_text())
 
 
-async def at_a_page(screen: Screen, place: Path, work: Any) -> Any:
-    """Do something with the page's own modules, as one node serves them."""
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
-    async with inhabited(homes) as houses:
-        await enter(screen, houses[NORTH])
-        return await screen.do(work)
-
-
 @pytest.mark.slow
-async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path, at: Browsers) -> None:
+async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(screen, alone):
     known = json.loads((VECTORS / "encoding.json").read_text())
     assert len(known["accepted"]) > 30
     assert len(known["rejected"]) > 40
@@ -121,8 +109,8 @@ async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path
             [page.evaluate(SIGN, x) for x in signed],
         )
 
-    with at.screen() as screen:
-        wrong, read, made = await at_a_page(screen, place, work)
+    await enter(screen, alone)
+    wrong, read, made = await screen.do(work)
     assert wrong == []
     for actual, expected in zip(read, vectors, strict=True):
         assert actual == {name: expected[name] for name in actual}, expected["kind"]
@@ -130,7 +118,7 @@ async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path
 
 
 @pytest.mark.slow
-async def test_a_key_from_a_file_is_the_same_key(place: Path, at: Browsers) -> None:
+async def test_a_key_from_a_file_is_the_same_key(place, screen, alone):
     """A PEM that a command made is imported, and what is no such file is refused with a sentence."""
     create_key(place / "own.pem")
     create_key(place / "locked.pem", passphrase=b"secret")
@@ -187,8 +175,8 @@ async def test_a_key_from_a_file_is_the_same_key(place: Path, at: Browsers) -> N
         page.locator("#make").wait_for()
         return said, kept, locked
 
-    with at.screen() as screen:
-        said, kept, locked = await at_a_page(screen, place, imported)
+    await enter(screen, alone)
+    said, kept, locked = await screen.do(imported)
     assert said == expected
     assert locked == json.loads((place / "locked.pub.json").read_text())
     assert kept == [False, "InvalidAccessError"]

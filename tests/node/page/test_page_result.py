@@ -18,6 +18,7 @@ from playwright.sync_api import Page
 import comity
 from accessibility import faults
 from api_calls import approver, equip, submit_record
+from audited import run
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.agents.result_rows import FRESH_S
@@ -29,7 +30,6 @@ from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
 from comity.protocol.writing.envelope import SignedRecord
 from command_line import Said
-from command_line import comity as typed
 from houses import RunningHouse, found, hand_of, inhabited
 from page_visits import OFFICER, enter, go, import_key, with_page
 from world import NORTH, SOUTH, policy_body
@@ -80,9 +80,7 @@ class Clinic:
         await trio.to_thread.run_sync(made)
 
     async def type(self, *words: object, status: int = 0) -> Said:
-        return await trio.to_thread.run_sync(
-            lambda: typed(*words, "--home", self.north.home.path, status=status)
-        )
+        return await run(self.north, *words, status=status)
 
     async def show(self, *words: object, status: int = 0) -> Said:
         own = ("--key", self.place / "dpo.pem", "--credential", self.credential)
@@ -158,71 +156,65 @@ def cells(page: Page, part: str) -> list[list[str]]:
     return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
 
 
-async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(
-    place: Path, at: Browsers, *, thorough: bool
-) -> None:
-    with at.screen() as screen:
-        async with clinic(place, str(place / "own")) as here:
-            first = (await here.type("release", "show", "visits", "--json")).json
-            assert first["parts"] == []
-            assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
-            await enter(screen, here.north)
-            assert "has no such credential" in await screen.do(
-                lambda page: open_result(page, first["version"])
-            )
+async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, screen, *, thorough):
+    async with clinic(place, str(place / "own")) as here:
+        first = (await here.type("release", "show", "visits", "--json")).json
+        assert first["parts"] == []
+        assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
+        await enter(screen, here.north)
+        assert "has no such credential" in await screen.do(lambda page: open_result(page, first["version"]))
 
-            def answers(page: Page) -> None:
-                facts = with_key(page, place, first["version"])
-                assert f"{SOUTH} gets a copy after an approval" in facts
-                assert TOTALS in facts
-                answer(page, "Decline", "has declined it", "too early")
-                answer(page, "Withdraw it", "gets a copy after")
-                answer(page, "Approve", "it is approved")
+        def answers(page: Page) -> None:
+            facts = with_key(page, place, first["version"])
+            assert f"{SOUTH} gets a copy after an approval" in facts
+            assert TOTALS in facts
+            answer(page, "Decline", "has declined it", "too early")
+            answer(page, "Withdraw it", "gets a copy after")
+            answer(page, "Approve", "it is approved")
 
-            await screen.do(answers)
-            copy = ReleaseForm(first["version"], SOUTH, copying=True)
-            assert (await here.north.ask(lambda client: client.releasable(copy))).allowed
-            await here.make("visits", SECOND)
-            second = (await here.show("visits", "--json")).json
-            parts = {each["name"]: each for each in second["parts"]}
-            assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
-            assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
+        await screen.do(answers)
+        copy = ReleaseForm(first["version"], SOUTH, copying=True)
+        assert (await here.north.ask(lambda client: client.releasable(copy))).allowed
+        await here.make("visits", SECOND)
+        second = (await here.show("visits", "--json")).json
+        parts = {each["name"]: each for each in second["parts"]}
+        assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
+        assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
 
-            def looks(page: Page) -> str:
-                go(page, "Waiting")
-                page.locator("main h2", has_text="has made version 2 of").wait_for()
-                open_result(page, second["version"])
-                page.locator("h1 + .labelled", has_text="Version 2").wait_for()
-                page.locator("#look").click()
-                page.locator("#part-0").wait_for()
-                assert cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
-                assert cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
-                assert cells(page, "rows")[2:] == [
-                    ["3", "south", HOSTILE.replace("\x1b", "\\u{1b}")],
-                    [str(2**62 + 1), "north", "canary-7f3a"],
-                ]
-                assert (page.locator("#table-rows em").count(), page.locator("main img").count()) == (1, 0)
-                assert not thorough or faults(page) == []
-                return page.locator("main").inner_text()
+        def looks(page: Page) -> str:
+            go(page, "Waiting")
+            page.locator("main h2", has_text="has made version 2 of").wait_for()
+            open_result(page, second["version"])
+            page.locator("h1 + .labelled", has_text="Version 2").wait_for()
+            page.locator("#look").click()
+            page.locator("#part-0").wait_for()
+            assert cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
+            assert cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
+            assert cells(page, "rows")[2:] == [
+                ["3", "south", HOSTILE.replace("\x1b", "\\u{1b}")],
+                [str(2**62 + 1), "north", "canary-7f3a"],
+            ]
+            assert (page.locator("#table-rows em").count(), page.locator("main img").count()) == (1, 0)
+            assert not thorough or faults(page) == []
+            return page.locator("main").inner_text()
 
-            shown = await screen.do(looks)
-            printed = (await here.show(second["version"][:12])).output
-            assert "left since" not in shown + printed + str(second)
-            assert all(
-                each in printed
-                for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
-            )
-            assert (await here.type("uses", "visits")).output.count("person/dpo looked at the rows") == 3
-            await only_the_officer_gets_rows(here, second)
-            stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
-            assert b"canary-7f3a" not in stored
+        shown = await screen.do(looks)
+        printed = (await here.show(second["version"][:12])).output
+        assert "left since" not in shown + printed + str(second)
+        assert all(
+            each in printed for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
+        )
+        assert (await here.type("uses", "visits")).output.count("person/dpo looked at the rows") == 3
+        await only_the_officer_gets_rows(here, second)
+        stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
+        assert b"canary-7f3a" not in stored
 
-            await here.make("withdrawals", [9, 3])
-            assert "the list withdrawals has changed" in (await here.show("visits", status=1)).errors
-            await screen.do(lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))"))
-            await screen.do(lambda page: page.locator("#no-look", has_text="has changed").wait_for())
-            assert await screen.do(lambda page: page.locator("main table, main button").count()) == 0
-            assert screen.errors == []
+        await here.make("withdrawals", [9, 3])
+        assert "the list withdrawals has changed" in (await here.show("visits", status=1)).errors
+        await screen.do(lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))"))
+        await screen.do(lambda page: page.locator("#no-look", has_text="has changed").wait_for())
+        assert await screen.do(lambda page: page.locator("main table, main button").count()) == 0
+        assert screen.errors == []
 
 
 async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 from playwright.sync_api import Page
 
-from browser import Browsers
 from comity.protocol.writing.spelling import asset_spelled
-from houses import found, inhabited
-from page_visits import enter, with_page
+from page_visits import enter
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -82,20 +79,16 @@ CASES: list[tuple[Any, str]] = [
 ]
 
 
-async def test_the_sentence_is_true_of_every_request(place: Path, at: Browsers) -> None:
-    homes = found(place, (NORTH,))
-    with_page(homes[NORTH])
+async def test_the_sentence_is_true_of_every_request(screen, alone):
 
     def say(page: Page) -> Any:
         return page.evaluate(SAY, [case for case, _ in CASES])
 
-    with at.screen() as screen:
-        async with inhabited(homes) as houses:
-            await enter(screen, houses[NORTH])
-            assert await screen.do(say) == [expected for _, expected in CASES]
-            needs = [{"code": "approval", "parameters": {"class": each}} for each in ("officer", "steward")]
-            given = [
-                {"state": "counts", "classes": ["officer"]},
-                {"state": "expired", "classes": ["steward"]},
-            ]
-            assert await screen.do(lambda page: page.evaluate(ROLES, [needs, given])) == ["steward"]
+    await enter(screen, alone)
+    assert await screen.do(say) == [expected for _, expected in CASES]
+    needs = [{"code": "approval", "parameters": {"class": each}} for each in ("officer", "steward")]
+    given = [
+        {"state": "counts", "classes": ["officer"]},
+        {"state": "expired", "classes": ["steward"]},
+    ]
+    assert await screen.do(lambda page: page.evaluate(ROLES, [needs, given])) == ["steward"]

@@ -36,6 +36,7 @@ from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, union
 from houses import hand_of
 from page_visits import (
+    CONTEXT,
     approve,
     ask_for_pooled,
     enter,
@@ -68,177 +69,165 @@ def dishonest(case: Case, judgement: Judgement) -> Vote:
     return replace(made, judgements=(replace(one, outcome=outcome),))
 
 
-async def test_hostile_names_are_text(place: Path, at: Browsers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hostile_names_are_text(place, monkeypatch, screen):
     """Of a run, a step, a job, a partition and a column nothing becomes an element, and nothing is unseen.
 
     Nor does the code of a cause that a member made up hide anything.
     """
     monkeypatch.setattr("comity.attestation.machines.voter.vote_body", dishonest)
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            hidden = "a\u200db\u3164"
-            form = pooled(run=f"r{HOSTILE}", job=HOSTILE, inputs=[], purpose="care")
-            output = OutputForm("pooled", HOSTILE + hidden, media_type="text/csv", columns=[HOSTILE])
-            asked = await submit(north, step("s", **_of(form), outputs=[output]))
-            assert asked.outcome == "defer", asked
-            await enter(screen, north)
-            await officer(screen, north, place)
+    async with pair(place) as houses:
+        north = houses[NORTH]
+        hidden = "a\u200db\u3164"
+        output = OutputForm("pooled", HOSTILE + hidden, media_type="text/csv", columns=[HOSTILE])
+        form = step(
+            "s", run=f"r{HOSTILE}", job=HOSTILE, purpose="care", context=CONTEXT, wait_s=0.3, outputs=[output]
+        )
+        asked = await submit(north, form)
+        assert asked.outcome == "defer", asked
+        await enter(screen, north)
+        await officer(screen, north, place)
 
-            def look(page: Page, view: str, title: str) -> str:
-                page.evaluate("hash => { location.hash = hash }", view)
-                # All views say the name: the title is of the view that is shown.
-                page.wait_for_function("title => document.title === title", arg=title)
-                page.locator("code", has_text=HOSTILE).first.wait_for()
-                unfold(page)
-                assert page.locator("main img, main script").count() == 0
-                return page.locator("main").inner_text()
+        def look(page: Page, view: str, title: str) -> str:
+            page.evaluate("hash => { location.hash = hash }", view)
+            # All views say the name: the title is of the view that is shown.
+            page.wait_for_function("title => document.title === title", arg=title)
+            page.locator("code", has_text=HOSTILE).first.wait_for()
+            unfold(page)
+            assert page.locator("main img, main script").count() == 0
+            return page.locator("main").inner_text()
 
-            views = ("#/waiting", f"#/intent/{asked.intent}", f"#/why/{asked.intent}")
-            for view, title in zip(views, ("Waiting", "Request", "Why"), strict=True):
-                said = await screen.do(partial(look, view=view, title=f"{title} - Comity"))
-                assert HOSTILE in said
-                assert hidden not in said
-                assert "constructor" in said
-                assert r"a\u{200d}b\u{3164}" in said
-            assert screen.errors == []
-
-
-def _of(form: Any) -> dict[str, Any]:
-    names = ("run", "job", "purpose", "context", "wait_s", "inputs")
-    return {name: getattr(form, name) for name in names}
+        views = ("#/waiting", f"#/intent/{asked.intent}", f"#/why/{asked.intent}")
+        for view, title in zip(views, ("Waiting", "Request", "Why"), strict=True):
+            said = await screen.do(partial(look, view=view, title=f"{title} - Comity"))
+            assert HOSTILE in said
+            assert hidden not in said
+            assert "constructor" in said
+            assert r"a\u{200d}b\u{3164}" in said
+        assert screen.errors == []
 
 
-async def test_who_approves_reads_what_it_does_and_who_asks(place: Path, at: Browsers) -> None:
+async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, houses):
     sentences = {
         (True, False): "The requester says that the result can be rolled back.",
         (False, False): "The requester does not say that the result can be rolled back.",
         (True, True): "It also has an effect elsewhere, which nobody can undo.",
     }
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            await enter(screen, north)
-            for number, ((reversible, external), sentence) in enumerate(sentences.items()):
-                output = OutputForm(
-                    "pooled", f"part-{number}", reversible=reversible, external_effect=external
-                )
-                asked = await submit(
-                    north, pooled(run=f"run-{number}", inputs=[], purpose="care", outputs=[output])
-                )
+    north = houses[NORTH]
+    await enter(screen, north)
+    for number, ((reversible, external), sentence) in enumerate(sentences.items()):
+        output = OutputForm("pooled", f"part-{number}", reversible=reversible, external_effect=external)
+        asked = await submit(north, pooled(run=f"run-{number}", inputs=[], purpose="care", outputs=[output]))
 
-                def look(page: Page, intent: str, partition: str) -> str:
-                    look_at(page, intent)
-                    # Views of two intents have one title.
-                    page.locator("h1", has_text=partition).wait_for()
-                    return page.locator("main").text_content()
+        def look(page: Page, intent: str, partition: str) -> str:
+            look_at(page, intent)
+            # Views of two intents have one title.
+            page.locator("h1", has_text=partition).wait_for()
+            return page.locator("main").text_content()
 
-                said = await screen.do(partial(look, intent=asked.intent, partition=f"part-{number}"))
-                assert [each for each in sentences.values() if each in said] == [sentence]
-            # An agent asks, under a credential for a preview alone.
-            create_key(place / "agent.pem")
-            public = json.loads((place / "agent.pub.json").read_text())
-            held = await issue(
-                north,
-                place,
-                public,
-                subject="agent/tidy",
-                kind="agent",
-                actions=("materialize",),
-                realms=("preview/trial",),
-            )
-            holder = hand_of(north.home).holder(place / "agent.pem", held)
-            ticket = launch_ticket(holder, TicketWords("run-4", "study", ("pooled",))).encoded()
-            form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
-            asked = await submit(north, form)
-            said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
-            assert "It is the preview trial, which production never uses." in said
-            assert f"The agent agent/tidy of {NORTH}." in said
-            assert screen.errors == []
+        said = await screen.do(partial(look, intent=asked.intent, partition=f"part-{number}"))
+        assert [each for each in sentences.values() if each in said] == [sentence]
+    # An agent asks, under a credential for a preview alone.
+    create_key(place / "agent.pem")
+    public = json.loads((place / "agent.pub.json").read_text())
+    held = await issue(
+        north,
+        place,
+        public,
+        subject="agent/tidy",
+        kind="agent",
+        actions=("materialize",),
+        realms=("preview/trial",),
+    )
+    holder = hand_of(north.home).holder(place / "agent.pem", held)
+    ticket = launch_ticket(holder, TicketWords("run-4", "study", ("pooled",))).encoded()
+    form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
+    asked = await submit(north, form)
+    said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
+    assert "It is the preview trial, which production never uses." in said
+    assert f"The agent agent/tidy of {NORTH}." in said
+    assert screen.errors == []
 
 
-async def test_what_was_decided_is_told_vote_by_vote(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with four(place) as houses:
-            north = houses[NORTH]
-            await submit(north, step("forbidden/list", run="run-2"))
-            await submit(north, step("guarded", run="run-3", wait_s=0.3))
-            await enter(screen, north)
+async def test_what_was_decided_is_told_vote_by_vote(place, screen):
+    async with four(place) as houses:
+        north = houses[NORTH]
+        await submit(north, step("forbidden/list", run="run-2"))
+        await submit(north, step("guarded", run="run-3", wait_s=0.3))
+        await enter(screen, north)
 
-            def refused(page: Page) -> str:
-                go(page, "Decided")
-                page.locator("main h2 a", has_text="forbidden/list").click()
-                page.locator("text=Read the request").wait_for()
-                # The reason is seen at once, the votes when they are opened.
-                assert "forbidden_class" in page.locator("main").inner_text()
-                unfold(page)
-                return page.locator("main").inner_text().partition("Vote by vote")
+        def refused(page: Page) -> str:
+            go(page, "Decided")
+            page.locator("main h2 a", has_text="forbidden/list").click()
+            page.locator("text=Read the request").wait_for()
+            # The reason is seen at once, the votes when they are opened.
+            assert "forbidden_class" in page.locator("main").inner_text()
+            unfold(page)
+            return page.locator("main").inner_text().partition("Vote by vote")
 
-            decision, _, votes = await screen.do(refused)
-            assert votes.count("forbidden_class") == 3
-            assert "by 3 votes. A decision needs 3." in decision
+        decision, _, votes = await screen.do(refused)
+        assert votes.count("forbidden_class") == 3
+        assert "by 3 votes. A decision needs 3." in decision
 
-            def deferred(page: Page) -> str:
-                page.locator("#why-name").fill("guarded")
-                page.locator("#why-go").click()
-                page.locator("text=So far").wait_for(state="attached")
-                assert "needed: an execution context of tier 1" in page.locator("main").inner_text()
-                unfold(page)
-                return page.locator("main").inner_text()
+        def deferred(page: Page) -> str:
+            page.locator("#why-name").fill("guarded")
+            page.locator("#why-go").click()
+            page.locator("text=So far").wait_for(state="attached")
+            assert "needed: an execution context of tier 1" in page.locator("main").inner_text()
+            unfold(page)
+            return page.locator("main").inner_text()
 
-            told = await screen.do(deferred)
-            assert "an execution context of tier 1 or above" in told
-            # What the need's code means, who can mend it, and how: as `comity cause tier` says.
-            assert "Who can fix it:" in told
-            assert "govern(defs)" in told
+        told = await screen.do(deferred)
+        assert "an execution context of tier 1 or above" in told
+        # What the need's code means, who can mend it, and how: as `comity cause tier` says.
+        assert "Who can fix it:" in told
+        assert "govern(defs)" in told
 
-            def unknown(page: Page) -> str:
-                page.locator("#why-name").fill("gaurded")
-                page.locator("#why-go").click()
-                page.locator("h1", has_text="cannot be shown").wait_for()
-                return page.locator("main").inner_text()
+        def unknown(page: Page) -> str:
+            page.locator("#why-name").fill("gaurded")
+            page.locator("#why-go").click()
+            page.locator("h1", has_text="cannot be shown").wait_for()
+            return page.locator("main").inner_text()
 
-            assert "guarded" in await screen.do(unknown)
+        assert "guarded" in await screen.do(unknown)
 
 
-async def test_the_policy_speaks_to_people_in_its_own_words(place: Path, at: Browsers) -> None:
+async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
     words = {
         "dpo": "An officer reads what leaves the clinic.",
         "never": f"Nobody makes lists. {HOSTILE}",
         "small-groups": "Small groups are left out.",
     }
-    with at.screen() as screen:
-        async with pair(place, policy=policy_body(sentences=words)) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            refused = await submit(houses[NORTH], step("forbidden/list", run="run-2"))
-            await enter(screen, houses[SOUTH])
-            await screen.do(lambda page: page.locator(".rule", has_text=words["dpo"]).wait_for())
-            await screen.do(lambda page: look_at(page, asked.intent))
-            assert await screen.do(text_of(".rule")) == f"The rules say: {words['dpo']}"
-            await screen.do(
-                lambda page: page.evaluate("hash => { location.hash = hash }", f"#/why/{asked.intent}")
-            )
-            await screen.do(lambda page: page.locator("article .rule", has_text=words["dpo"]).wait_for())
-            await enter(screen, houses[NORTH])
+    async with pair(place, policy=policy_body(sentences=words)) as houses:
+        asked = await ask_for_pooled(houses[NORTH])
+        refused = await submit(houses[NORTH], step("forbidden/list", run="run-2"))
+        await enter(screen, houses[SOUTH])
+        await screen.do(lambda page: page.locator(".rule", has_text=words["dpo"]).wait_for())
+        await screen.do(lambda page: look_at(page, asked.intent))
+        assert await screen.do(text_of(".rule")) == f"The rules say: {words['dpo']}"
+        await screen.do(
+            lambda page: page.evaluate("hash => { location.hash = hash }", f"#/why/{asked.intent}")
+        )
+        await screen.do(lambda page: page.locator("article .rule", has_text=words["dpo"]).wait_for())
+        await enter(screen, houses[NORTH])
 
-            def look(page: Page) -> str:
-                page.evaluate("view => { location.hash = view }", f"#/why/{refused.intent}")
-                page.locator("text=Read the request").wait_for()
-                unfold(page)
-                return page.locator("main").inner_text()
+        def look(page: Page) -> str:
+            page.evaluate("view => { location.hash = view }", f"#/why/{refused.intent}")
+            page.locator("text=Read the request").wait_for()
+            unfold(page)
+            return page.locator("main").inner_text()
 
-            # At once, and by the vote of each organization.
-            assert (await screen.do(look)).count(words["never"]) == 3
-            await released(houses[NORTH])
+        # At once, and by the vote of each organization.
+        assert (await screen.do(look)).count(words["never"]) == 3
+        await released(houses[NORTH])
 
-            def look_at_part(page: Page) -> str:
-                page.evaluate("location.hash = '#/why/released'")
-                return page.locator("article", has_text="to make released").inner_text()
+        def look_at_part(page: Page) -> str:
+            page.evaluate("location.hash = '#/why/released'")
+            return page.locator("article", has_text="to make released").inner_text()
 
-            said = await screen.do(look_at_part)
-            assert "allowed in part The organizations have allowed a part of it." in said
-            assert words["small-groups"] in said
-            assert screen.errors == []
+        said = await screen.do(look_at_part)
+        assert "allowed in part The organizations have allowed a part of it." in said
+        assert words["small-groups"] in said
+        assert screen.errors == []
 
 
 async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Browsers) -> None:
@@ -286,172 +275,157 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
             assert screen.errors == []
 
 
-async def test_what_was_staged_and_discarded_is_told_with_the_reason(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            north = houses[NORTH]
-            asked = await submit(north, step("plain/a"))
-            start = await north.ask(lambda client: client.start(StartForm(asked.intent, "plain/a")))
-            why = TermForm("staged_column_not_permitted", {"column": "inst"})
-            gone = DiscardForm(asked.intent, start.start, "plain/a", CODE, 3, "text/csv", [why])
-            await north.ask(lambda client: client.discard(gone))
-            await enter(screen, north)
+async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, houses):
+    north = houses[NORTH]
+    asked = await submit(north, step("plain/a"))
+    start = await north.ask(lambda client: client.start(StartForm(asked.intent, "plain/a")))
+    why = TermForm("staged_column_not_permitted", {"column": "inst"})
+    gone = DiscardForm(asked.intent, start.start, "plain/a", CODE, 3, "text/csv", [why])
+    await north.ask(lambda client: client.discard(gone))
+    await enter(screen, north)
 
-            def look(page: Page) -> str:
-                page.evaluate("location.hash = '#/why/run-1'")
-                page.locator("summary", has_text="discarded, because").click()
-                return page.locator("main").inner_text()
+    def look(page: Page) -> str:
+        page.evaluate("location.hash = '#/why/run-1'")
+        page.locator("summary", has_text="discarded, because").click()
+        return page.locator("main").inner_text()
 
-            said = await screen.do(look)
-            assert "staged_column_not_permitted (column inst)" in said
-            assert "Write only the permitted columns" in said
-            assert screen.errors == []
+    said = await screen.do(look)
+    assert "staged_column_not_permitted (column inst)" in said
+    assert "Write only the permitted columns" in said
+    assert screen.errors == []
 
 
-async def test_nobody_is_told_how_to_approve_what_is_over(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await enter(screen, houses[SOUTH])
+async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
+    asked = await ask_for_pooled(houses[NORTH])
+    await enter(screen, houses[SOUTH])
 
-            def look(page: Page, view: str, word: str) -> str:
-                page.evaluate("view => { location.hash = view }", view)
-                page.locator("summary", has_text=word).first.wait_for(state="attached")
-                return page.locator("main").text_content() or ""
+    def look(page: Page, view: str, word: str) -> str:
+        page.evaluate("view => { location.hash = view }", view)
+        page.locator("summary", has_text=word).first.wait_for(state="attached")
+        return page.locator("main").text_content() or ""
 
-            views = (f"#/why/{asked.intent}", f"#/intent/{asked.intent}")
-            for view in views:
-                assert "comity approve" in await screen.do(partial(look, view=view, word="needs an approval"))
-            form = WithdrawalForm(asked.intent)
-            await houses[NORTH].ask(lambda client: client.withdraw_intent(form), "operator")
-            for view in views:
-                said = await screen.do(partial(look, view=view, word="needed an approval"))
-                assert "comity approve" not in said
-            assert screen.errors == []
+    views = (f"#/why/{asked.intent}", f"#/intent/{asked.intent}")
+    for view in views:
+        assert "comity approve" in await screen.do(partial(look, view=view, word="needs an approval"))
+    form = WithdrawalForm(asked.intent)
+    await houses[NORTH].ask(lambda client: client.withdraw_intent(form), "operator")
+    for view in views:
+        said = await screen.do(partial(look, view=view, word="needed an approval"))
+        assert "comity approve" not in said
+    assert screen.errors == []
 
 
-async def test_who_is_connected_is_shown_as_it_changes(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with four(place) as houses:
-            await enter(screen, houses[NORTH])
-            await screen.do(lambda page: go(page, "Connected"))
-            await screen.do(lambda page: page.locator("text=4 of 4 organizations").wait_for())
-            members = (await houses[NORTH].ask(lambda client: client.coalition(), "reader"))["members"]
-            (node,) = next(each["nodes"] for each in members if each["member"] == SOUTH)
-            signing = partial(sign_revocation, hand_of(houses[SOUTH].home), node["certificate"], "mistaken")
-            taken_back = await trio.to_thread.run_sync(signing)
-            await houses[SOUTH].end()
-            await screen.do(lambda page: page.locator("text=3 of 4 organizations").wait_for())
-            away = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .badge"))
-            assert away == "cannot be reached"
-            await submit_record(houses[NORTH], taken_back)
-            problem = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .problem"))
-            assert problem.startswith(
-                "Problem: no certificate of a node of it is in force here: it was revoked"
-            )
-            cure = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .commands"))
-            assert cure == "This command helps: comity coalition join FILE"
+async def test_who_is_connected_is_shown_as_it_changes(place, screen):
+    async with four(place) as houses:
+        await enter(screen, houses[NORTH])
+        await screen.do(lambda page: go(page, "Connected"))
+        await screen.do(lambda page: page.locator("text=4 of 4 organizations").wait_for())
+        members = (await houses[NORTH].ask(lambda client: client.coalition(), "reader"))["members"]
+        (node,) = next(each["nodes"] for each in members if each["member"] == SOUTH)
+        signing = partial(sign_revocation, hand_of(houses[SOUTH].home), node["certificate"], "mistaken")
+        taken_back = await trio.to_thread.run_sync(signing)
+        await houses[SOUTH].end()
+        await screen.do(lambda page: page.locator("text=3 of 4 organizations").wait_for())
+        away = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .badge"))
+        assert away == "cannot be reached"
+        await submit_record(houses[NORTH], taken_back)
+        problem = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .problem"))
+        assert problem.startswith("Problem: no certificate of a node of it is in force here: it was revoked")
+        cure = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .commands"))
+        assert cure == "This command helps: comity coalition join FILE"
 
 
-async def test_what_waits_appears_by_itself(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            await enter(screen, houses[SOUTH])
-            await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
-            await ask_for_pooled(houses[NORTH])
-            await screen.do(lambda page: page.locator("h2", has_text="pooled").wait_for())
-            assert await screen.do(text_of("#count")) == "1"
-            # Of two that would make the same each says which version it reads.
-            await ask_for_pooled(houses[NORTH], run="run-2")
+async def test_what_waits_appears_by_itself(screen, houses):
+    await enter(screen, houses[SOUTH])
+    await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
+    await ask_for_pooled(houses[NORTH])
+    await screen.do(lambda page: page.locator("h2", has_text="pooled").wait_for())
+    assert await screen.do(text_of("#count")) == "1"
+    # Of two that would make the same each says which version it reads.
+    await ask_for_pooled(houses[NORTH], run="run-2")
 
-            def told_apart(page: Page) -> list[str]:
-                rows = page.locator("p", has_text="Unlike similar requests, it reads")
-                rows.nth(1).wait_for()
-                return rows.all_inner_texts()
+    def told_apart(page: Page) -> list[str]:
+        rows = page.locator("p", has_text="Unlike similar requests, it reads")
+        rows.nth(1).wait_for()
+        return rows.all_inner_texts()
 
-            # Requests of the same second are listed by their random ids.
-            lines = await screen.do(told_apart)
-            assert sorted(line.rpartition(", ")[2] for line in lines) == ["version 1.", "version 2."]
+    # Requests of the same second are listed by their random ids.
+    lines = await screen.do(told_apart)
+    assert sorted(line.rpartition(", ")[2] for line in lines) == ["version 1.", "version 2."]
 
-            # A menu of the browser takes the release of the button that opened it, and does not stop the page.
-            def menu(page: Page) -> None:
-                page.locator("h1").hover()
-                page.mouse.down(button="right")
-                page.evaluate("location.hash = '#/decided'")
-                page.locator("h1", has_text="Decided").wait_for()
+    # A menu of the browser takes the release of the button that opened it, and does not stop the page.
+    def menu(page: Page) -> None:
+        page.locator("h1").hover()
+        page.mouse.down(button="right")
+        page.evaluate("location.hash = '#/decided'")
+        page.locator("h1", has_text="Decided").wait_for()
 
-            await screen.do(menu)
+    await screen.do(menu)
 
-            def without_program(page: Page) -> str:
-                page.route("**/app.js", lambda route: route.abort())
-                page.reload()
-                late = page.locator("main p")
-                assert late.is_hidden(), "whoever waits a moment reads nothing of it"
-                page.evaluate("document.getAnimations().forEach((each) => each.finish())")
-                assert late.is_visible()
-                return late.inner_text()
+    def without_program(page: Page) -> str:
+        page.route("**/app.js", lambda route: route.abort())
+        page.reload()
+        late = page.locator("main p")
+        assert late.is_hidden(), "whoever waits a moment reads nothing of it"
+        page.evaluate("document.getAnimations().forEach((each) => each.finish())")
+        assert late.is_visible()
+        return late.inner_text()
 
-            # A browser that cannot run the page's program shows what to do, after five seconds.
-            assert "still loading. If it stays like this, load it again" in await screen.do(without_program)
+    # A browser that cannot run the page's program shows what to do, after five seconds.
+    assert "still loading. If it stays like this, load it again" in await screen.do(without_program)
 
 
-async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            await enter(screen, houses[NORTH])
-            wanted = LaunchedStep("s", [OutputForm("plain/a")], [InputForm("patients")])
-            form = LaunchForm("dagster", f"r/{HOSTILE}", "study", CODE, [wanted], holds=True)
-            await houses[NORTH].ask(lambda client: client.launch(form))
+async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, houses):
+    await enter(screen, houses[NORTH])
+    wanted = LaunchedStep("s", [OutputForm("plain/a")], [InputForm("patients")])
+    form = LaunchForm("dagster", f"r/{HOSTILE}", "study", CODE, [wanted], holds=True)
+    await houses[NORTH].ask(lambda client: client.launch(form))
 
-            def why(page: Page) -> str:
-                page.locator("h2", has_text="plain/a").wait_for()
-                page.locator("a", has_text="Read more").click()
-                page.locator("h1", has_text="Why").wait_for()
-                return page.locator("main").inner_text()
+    def why(page: Page) -> str:
+        page.locator("h2", has_text="plain/a").wait_for()
+        page.locator("a", has_text="Read more").click()
+        page.locator("h1", has_text="Why").wait_for()
+        return page.locator("main").inner_text()
 
-            said = await screen.do(why)
-            assert "nobody can be asked yet" in said
-            assert f"this node has no record of how {NORTH}/patients was made" in said
-            assert HOSTILE in said
-            assert screen.errors == []
+    said = await screen.do(why)
+    assert "nobody can be asked yet" in said
+    assert f"this node has no record of how {NORTH}/patients was made" in said
+    assert HOSTILE in said
+    assert screen.errors == []
 
 
-async def test_that_the_code_was_changed_in_between_is_shown(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            for code in (CODE, "ab" * 32):
-                asked = step("pooled", code=code, wait_s=0.3)
-                await submit(houses[NORTH], asked)
-            await enter(screen, houses[NORTH])
+async def test_that_the_code_was_changed_in_between_is_shown(screen, houses):
+    for code in (CODE, "ab" * 32):
+        asked = step("pooled", code=code, wait_s=0.3)
+        await submit(houses[NORTH], asked)
+    await enter(screen, houses[NORTH])
 
-            def why(page: Page) -> str:
-                page.evaluate("location.hash = '#/why/run-1'")
-                page.locator("dt", has_text="with the code").first.wait_for(state="attached")
-                unfold(page)
-                return page.locator("main").inner_text()
+    def why(page: Page) -> str:
+        page.evaluate("location.hash = '#/why/run-1'")
+        page.locator("dt", has_text="with the code").first.wait_for(state="attached")
+        unfold(page)
+        return page.locator("main").inner_text()
 
-            said = await screen.do(why)
-            assert said.count("the code was changed in between, before it was") == 1
-            assert screen.errors == []
+    said = await screen.do(why)
+    assert said.count("the code was changed in between, before it was") == 1
+    assert screen.errors == []
 
 
-async def test_two_tabs_show_the_same(place: Path, at: Browsers) -> None:
-    with at.screen() as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            address = await enter(screen, houses[SOUTH])
-            await officer(screen, houses[SOUTH], place)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            second = await screen.tab()
+async def test_two_tabs_show_the_same(place, screen, houses):
+    asked = await ask_for_pooled(houses[NORTH])
+    address = await enter(screen, houses[SOUTH])
+    await officer(screen, houses[SOUTH], place)
+    await screen.do(lambda page: look_at(page, asked.intent))
+    second = await screen.tab()
 
-            def same(page: Page) -> None:
-                page.goto(f"{address}#/intent/{asked.intent}")
-                page.locator("#approve").wait_for()
+    def same(page: Page) -> None:
+        page.goto(f"{address}#/intent/{asked.intent}")
+        page.locator("#approve").wait_for()
 
-            await screen.at(second, same)
-            await screen.do(approve)
-            await screen.at(second, lambda page: page.locator("text=you have approved it already").wait_for())
-            await screen.at(second, lambda page: page.locator("#leave").click())
-            await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
-            # The browser itself notes each answer of 401: the first tab may have asked for something at that moment.
-            assert [each for each in screen.errors if "status of 401" not in each] == []
+    await screen.at(second, same)
+    await screen.do(approve)
+    await screen.at(second, lambda page: page.locator("text=you have approved it already").wait_for())
+    await screen.at(second, lambda page: page.locator("#leave").click())
+    await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
+    # The browser itself notes each answer of 401: the first tab may have asked for something at that moment.
+    assert [each for each in screen.errors if "status of 401" not in each] == []
