@@ -143,8 +143,9 @@ class Shutter:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
 
-    async def start(self, host: BasicHost, address: Multiaddr = HERE) -> None:
-        await self._nursery.start(self._run, host, address)
+    async def start(self, *hosts: BasicHost, address: Multiaddr = HERE) -> None:
+        for host in hosts:
+            await self._nursery.start(self._run, host, address)
 
     async def _run(self, host: BasicHost, address: Multiaddr, *, task_status: trio.TaskStatus[None]) -> None:
         swarm = host.get_network()
@@ -189,8 +190,7 @@ async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutte
     default = new_default_host(key_pair=create_new_key_pair(seed_of("west")), transports=[TrackedTcp()])
     attacker = impostor_of(key_of("south"))
     assert isinstance(default, BasicHost)
-    await hosts.start(default)
-    await hosts.start(attacker)
+    await hosts.start(default, attacker)
     with trio.fail_after(DEADLINE_S):
         await attacker.connect(info_of(default))
     assert default.get_connected_peers() == [victim], mended("the belief in plaintext")
@@ -207,14 +207,12 @@ async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutte
 @pytest.mark.slow
 async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
     began = trio.current_time()
     await swarm.dial_peer(b.get_id())
     assert trio.current_time() - began >= 0.24, mended("the pause after a dial by peer")
     await swarm.close_peer(b.get_id())
-    began = trio.current_time()
     await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
     assert swarm.get_connections(b.get_id())
 
@@ -222,8 +220,7 @@ async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
 @pytest.mark.slow
 async def test_a_peer_that_was_down_is_not_dialled_again(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     dead = Multiaddr("/ip4/127.0.0.1/tcp/1")
     a.get_peerstore().add_addrs(b.get_id(), [dead], 60)
     with pytest.raises(SwarmException, match="no addresses established"):
@@ -242,8 +239,7 @@ async def test_a_peer_that_was_down_is_not_dialled_again(hosts: Shutter) -> None
 
 async def test_of_several_addresses_one_is_dialled(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), [Multiaddr("/ip4/127.0.0.1/tcp/1"), *b.get_transport_addrs()], 60)
     try:
         await swarm.dial_peer(b.get_id())
@@ -256,8 +252,7 @@ async def test_of_several_addresses_one_is_dialled(hosts: Shutter) -> None:
 async def test_an_inbound_place_is_never_given_back(hosts: Shutter) -> None:
     """In libp2p 250 places by default; here one, so that the second connection is refused."""
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(2, 1, 1, 2))
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     address = b.get_transport_addrs()[0]
     await dialling.dial_addr(address, b.get_id())
     await dialling.close_peer(b.get_id())
@@ -290,22 +285,21 @@ async def test_leaving_a_host_leaves_it_listening() -> None:
 
 async def test_a_host_that_cannot_listen_runs_on(hosts: Shutter) -> None:
     host, _ = upstream("a")
-    await hosts.start(host, Multiaddr("/ip4/192.0.2.1/tcp/0"))
+    await hosts.start(host, address=Multiaddr("/ip4/192.0.2.1/tcp/0"))
     assert host.get_transport_addrs() == [], mended("the listener that fails in silence")
 
 
 async def test_two_hosts_listen_on_one_port(hosts: Shutter) -> None:
     (a, _), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a)
-    await hosts.start(b, a.get_transport_addrs()[0])
+    await hosts.start(b, address=a.get_transport_addrs()[0])
     assert b.get_transport_addrs() == a.get_transport_addrs(), mended("the shared port")
 
 
 @pytest.mark.slow
 async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a", ConnectionConfig(min_connections=0, low_watermark=0)), upstream("b")
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     a.get_peerstore().add_addrs(b.get_id(), b.get_transport_addrs(), 60)
     with trio.fail_after(DEADLINE_S):
         await swarm.auto_connector.maybe_connect()
@@ -326,8 +320,7 @@ async def test_a_watermark_of_zero_dials_whom_it_has_heard_of(hosts: Shutter) ->
 @pytest.mark.slow
 async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     conn = await swarm.dial_addr(b.get_transport_addrs()[0], b.get_id())
     began = trio.current_time()
     await conn.close()
@@ -337,8 +330,7 @@ async def test_closing_a_connection_takes_a_fifth_of_a_second(hosts: Shutter) ->
 @pytest.mark.slow
 async def test_too_many_connections_of_one_peer_stay_for_twenty_seconds(hosts: Shutter) -> None:
     (a, dialling), (b, swarm) = upstream("a"), upstream("b", ConnectionConfig(max_connections_per_peer=1))
-    await hosts.start(a)
-    await hosts.start(b)
+    await hosts.start(a, b)
     for _ in range(2):
         await dialling.dial_addr(b.get_transport_addrs()[0], b.get_id())
     with trio.fail_after(DEADLINE_S):
@@ -515,8 +507,7 @@ async def test_the_end_of_a_stream_is_read_a_hundred_times() -> None:
 @pytest.mark.slow
 async def test_the_end_of_one_circuit_ends_another_to_the_same_peer(hosts: Shutter) -> None:
     relay, target, *sources = (upstream(name)[0] for name in ("hub", "north", "south", "west"))
-    for host in (relay, target, *sources):
-        await hosts.start(host)
+    await hosts.start(relay, target, *sources)
     service = relay_v2.CircuitV2Protocol(relay, allow_hop=True)
     service.resource_manager.reserve(target.get_id())
     relay.set_stream_handler(relay_v2.PROTOCOL_ID, service._handle_hop_stream)

@@ -58,6 +58,17 @@ async def offers(site: Site, other: Site, *protocols: str) -> str | None:
     return chosen
 
 
+async def meshed(noise: Road, nursery: trio.Nursery, *others: Site, **options: int) -> tuple[Site, Site, Ear]:
+    """Start north with these options, and wait until south hears it."""
+    north = await noise.start("north", echo, topic=TOPIC, **options)
+    south = await noise.start("south", echo, topic=TOPIC)
+    know_each_other(north, south, *others)
+    await south.sees(north)
+    ear = Ear(south, nursery)
+    await until_heard(north, ear, b"before")
+    return north, south, ear
+
+
 async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     south = await noise.start("south", echo, topic=TOPIC)
@@ -74,12 +85,7 @@ async def test_one_version_is_spoken_and_none_without_gossip(noise: Road) -> Non
 
 
 async def test_a_restarted_publisher_is_heard(noise: Road, nursery: trio.Nursery) -> None:
-    north = await noise.start("north", echo, topic=TOPIC, first_number=NANOSECONDS)
-    south = await noise.start("south", echo, topic=TOPIC)
-    know_each_other(north, south)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
     # libp2p's own begin with the seconds since 1970, which who says more than one thing a second overtakes.
     assert int.from_bytes(port(north).running._next_seqno(), "big") > NANOSECONDS
     await north.stop()
@@ -100,6 +106,13 @@ async def meshsub(liar: Site, victim: Site) -> INetStream:
         )
 
 
+async def beside_a_liar(noise: Road, nursery: trio.Nursery) -> tuple[Site, Site, Ear, INetStream]:
+    south = await noise.start("south", echo, topic=TOPIC)
+    liar = await noise.start("liar", echo)
+    know_each_other(south, liar)
+    return south, liar, Ear(south, nursery), await meshsub(liar, south)
+
+
 async def say(stream: INetStream, rpc: rpc_pb2.RPC) -> None:
     await stream.write(encode_varint_prefixed(rpc.SerializeToString()))
 
@@ -110,9 +123,7 @@ def message(**fields: object) -> rpc_pb2.RPC:
 
 
 def prune(**fields: object) -> rpc_pb2.RPC:
-    rpc = rpc_pb2.RPC()
-    rpc.control.prune.append(rpc_pb2.ControlPrune(topicID=TOPIC, **fields))
-    return rpc
+    return rpc_pb2.RPC(control=rpc_pb2.ControlMessage(prune=[rpc_pb2.ControlPrune(topicID=TOPIC, **fields)]))
 
 
 def ihave(topic: str) -> rpc_pb2.RPC:
@@ -122,9 +133,7 @@ def ihave(topic: str) -> rpc_pb2.RPC:
 
 
 def graft(topic: str) -> rpc_pb2.RPC:
-    rpc = rpc_pb2.RPC()
-    rpc.control.graft.append(rpc_pb2.ControlGraft(topicID=topic))
-    return rpc
+    return rpc_pb2.RPC(control=rpc_pb2.ControlMessage(graft=[rpc_pb2.ControlGraft(topicID=topic)]))
 
 
 def subscriptions(count: int) -> rpc_pb2.RPC:
@@ -147,13 +156,8 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 
 @pytest.mark.parametrize("lie", LIES)
 async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery, lie: str) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
-    know_each_other(north, south, liar)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     for rpc in LIES[lie](transport(liar)._host.get_id().to_bytes()):
         await say(stream, rpc)
@@ -181,13 +185,8 @@ def signed_by(
 async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_word(
     noise: Road, nursery: trio.Nursery
 ) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
-    know_each_other(north, south, liar)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     began = trio.current_time()
     for number in range(400):
@@ -235,13 +234,8 @@ async def read_so_far(liar: Site, victim: Site, stream: INetStream) -> None:
 async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None
 ) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
-    know_each_other(north, south, liar)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     author = transport(north)._host.get_id().to_bytes()
     for number in range(FORWARDED_BURST // 2):
@@ -255,13 +249,8 @@ async def test_who_names_another_as_the_author_uses_up_nothing_of_it(
 async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
     liar = await noise.start("liar", echo)
-    know_each_other(north, south, liar)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery, liar)
     stream = await meshsub(liar, south)
     author = transport(north)._host.get_id().to_bytes()
     for number in range(4 * FORWARDED_BURST):
@@ -275,11 +264,7 @@ async def test_a_forwarders_flood_costs_so_many_signatures_and_no_other_its_word
 async def test_copies_cost_neither_who_wrote_nor_who_forwarded(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
-    south = await noise.start("south", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
-    know_each_other(south, liar)
-    ear = Ear(south, nursery)
-    stream = await meshsub(liar, south)
+    south, liar, ear, stream = await beside_a_liar(noise, nursery)
     for _ in range(4 * FORWARDED_BURST):
         await say(stream, signed_by("liar", 1, data=b"first"))
     await read_so_far(liar, south, stream)
@@ -299,11 +284,7 @@ async def test_old_messages_said_again_cost_their_author_nothing(
     noise: Road, nursery: trio.Nursery, no_more_than_a_burst: None, verified: list[rpc_pb2.Message]
 ) -> None:
     """A liar has recorded what an honest node has said for an hour, and GossipSub has forgotten it."""
-    south = await noise.start("south", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
-    know_each_other(south, liar)
-    ear = Ear(south, nursery)
-    stream = await meshsub(liar, south)
+    south, liar, ear, stream = await beside_a_liar(noise, nursery)
     await say(stream, signed_by("liar", NANOSECONDS + SEEN_NS, data=b"new"))
     await ear.hears(b"new")
     for number in range(2 * BURST):
@@ -320,18 +301,13 @@ async def test_old_messages_said_again_cost_their_author_nothing(
 async def test_numbers_rise_with_time(
     noise: Road, nursery: trio.Nursery, verified: list[rpc_pb2.Message]
 ) -> None:
-    north = await noise.start("north", echo, topic=TOPIC, first_number=NANOSECONDS)
-    south = await noise.start("south", echo, topic=TOPIC)
-    know_each_other(north, south)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"first")
+    north, _, ear = await meshed(noise, nursery, first_number=NANOSECONDS)
     began = trio.current_time()
     await until_heard(north, ear, b"last")
     elapsed = trio.current_time() - began
     first, last = (
         max(int.from_bytes(m.seqno, "big") for m in verified if m.data.startswith(data))
-        for data in (b"first", b"last")
+        for data in (b"before", b"last")
     )
     # Each takes a round trip at least.
     assert elapsed > 1e-5
@@ -340,11 +316,7 @@ async def test_numbers_rise_with_time(
 
 @pytest.mark.quick
 async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nursery: trio.Nursery) -> None:
-    south = await noise.start("south", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
-    know_each_other(south, liar)
-    ear = Ear(south, nursery)
-    stream = await meshsub(liar, south)
+    _, _, ear, stream = await beside_a_liar(noise, nursery)
     await say(stream, signed_by("liar", 1, topics=(TOPIC, "other"), data=b"two"))
     await say(stream, signed_by("liar", 2, data=b"one"))
     await ear.hears(b"one")
@@ -353,33 +325,26 @@ async def test_a_message_of_two_topics_is_of_another_topic_too(noise: Road, nurs
 
 @pytest.mark.quick
 async def test_a_message_that_is_too_long_ends_its_stream_only(noise: Road, nursery: trio.Nursery) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
-    know_each_other(north, liar)
-    stream = await meshsub(liar, north)
+    south, liar, _, stream = await beside_a_liar(noise, nursery)
     await stream.write(encode_varint_prefixed(b"\0" * (RPC_BYTES_MAX + 1))[: RPC_BYTES_MAX // 2])
-    assert await liar.ask(north, b"still") == b"still"
-    assert port(north).failures == 0
+    assert await liar.ask(south, b"still") == b"still"
+    assert port(south).failures == 0
 
 
 @pytest.mark.quick
 async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio.Nursery) -> None:
-    north = await noise.start("north", echo, topic=TOPIC)
-    liar = await noise.start("liar", echo)
-    know_each_other(north, liar)
-    stream = await meshsub(liar, north)
+    south, liar, ear, stream = await beside_a_liar(noise, nursery)
     dialled: list[object] = []
 
     async def noted(*arguments: object) -> None:
         dialled.append(arguments)
 
-    port(north).running.router._do_px = noted
+    port(south).running.router._do_px = noted
     own = transport(liar)._host.get_id().to_bytes()
     await say(stream, prune(peers=[rpc_pb2.PeerInfo(peerID=own)], backoff=60))
-    ear = Ear(north, nursery)
     # What is said after it on the same stream has been read: so was the prune.
     with trio.fail_after(DEADLINE_S):
-        while ID(own) not in port(north).running.router.back_off.get(TOPIC, {}):
+        while ID(own) not in port(south).running.router.back_off.get(TOPIC, {}):
             await trio.lowlevel.checkpoint()
     assert dialled == []
     assert ear.heard == []
@@ -401,12 +366,7 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
 
     monkeypatch.setattr(OneTopicRouter, "mesh_heartbeat", once)
     victim = ""
-    north = await noise.start("north", echo, topic=TOPIC)
-    south = await noise.start("south", echo, topic=TOPIC)
-    know_each_other(north, south)
-    await south.sees(north)
-    ear = Ear(south, nursery)
-    await until_heard(north, ear, b"before")
+    north, south, ear = await meshed(noise, nursery)
     victim = str(transport(south)._host.get_id())
     with trio.fail_after(DEADLINE_S):
         while not port(south).failures:

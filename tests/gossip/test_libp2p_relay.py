@@ -84,8 +84,8 @@ async def never_read(_stream: object) -> None:
     await trio.sleep_forever()
 
 
-async def three(road: Road) -> tuple[Site, Site, Site]:
-    north, south, hub = [await road.start(name, echo) for name in ("north", "south", "hub")]
+async def three(road: Road, handler=echo) -> tuple[Site, Site, Site]:
+    north, south, hub = [await road.start(name, handler) for name in ("north", "south", "hub")]
     introduce([north, south], hub)
     await through(hub.name, north, south)
     return north, south, hub
@@ -166,8 +166,7 @@ async def test_a_changed_byte_ends_the_circuit_and_is_no_fault_of_the_peer(
         received.append(payload)
         return payload
 
-    north, south, hub = [await noise.start(name, note) for name in ("north", "south", "hub")]
-    introduce([north, south], hub)
+    north, south, hub = await three(noise, note)
     for _ in range(RIVALRIES_MIN + 1):
         await through(hub.name, north, south)
         with pytest.raises(RequestError, match="closed"):

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import socket
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
 
@@ -137,6 +136,27 @@ async def bare(nursery: trio.Nursery) -> Bare:
     return bare
 
 
+@pytest.fixture
+async def north(noise: Road) -> Site:
+    """A node that admits the bare host."""
+    north = await noise.start("north", echo)
+    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
+    return north
+
+
+async def dialler_and_target(noise: Road) -> tuple[Site, Site]:
+    """Two nodes. The second knows the key of the first, and no address."""
+    north, south = [await noise.start(name, echo) for name in in_key_order("north", "south")]
+    south.transport.set_peers([Peer(north.name, north.key)])
+    return north, south
+
+
+async def wait_while(condition: Callable[[], object]) -> None:
+    with trio.fail_after(DEADLINE_S):
+        while condition():
+            await trio.testing.wait_all_tasks_blocked(0.005)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("security", ["noise", "tls"])
 async def test_the_connection_is_secured_as_asked(nursery: trio.Nursery, security: str) -> None:
@@ -246,22 +266,16 @@ async def test_a_peer_that_connects_ends_the_pause(
 
 
 async def test_each_of_several_addresses_is_tried(noise: Road) -> None:
-    first, second = in_key_order("north", "south")
-    north = await noise.start(first, echo)
-    south = await noise.start(second, echo)
+    north, south = await dialler_and_target(noise)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         dead = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
-        south.transport.set_peers([Peer(north.name, north.key)])
         north.transport.set_peers([Peer(south.name, south.key, (dead, *south.peer.addresses))])
         await north.sees(south)
 
 
 async def test_a_name_is_resolved_by_the_system(noise: Road) -> None:
-    first, second = in_key_order("north", "south")
-    north = await noise.start(first, echo)
-    south = await noise.start(second, echo)
-    south.transport.set_peers([Peer(north.name, north.key)])
+    north, south = await dialler_and_target(noise)
     address = f"/dns4/localhost/tcp/{port_of(south.peer.addresses[0])}"
     north.transport.set_peers([Peer(south.name, south.key, (address,))])
     await north.sees(south)
@@ -270,10 +284,7 @@ async def test_a_name_is_resolved_by_the_system(noise: Road) -> None:
 async def test_a_new_address_ends_the_pause(noise: Road, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MIN", 60.0)
     monkeypatch.setattr(libp2p_transport, "PAUSE_S_MAX", 60.0)
-    first, second = in_key_order("north", "south")
-    north = await noise.start(first, echo)
-    south = await noise.start(second, echo)
-    south.transport.set_peers([Peer(north.name, north.key)])
+    north, south = await dialler_and_target(noise)
     north.transport.set_peers([Peer(south.name, south.key)])
     await trio.testing.wait_all_tasks_blocked(0.01)
     north.transport.set_peers([south.peer])
@@ -292,9 +303,7 @@ async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
 
 
 @pytest.mark.slow
-async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, bare: Bare) -> None:
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
+async def test_a_peer_that_comes_back_often_costs_nothing_lasting(bare: Bare, north: Site) -> None:
     swarm = swarm_of(north)
     visitor = peer_id_of(key_of("visitor"))
 
@@ -303,9 +312,7 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, b
         stream = await bare.stream(north)
         await stream.write(b"\x00\x00\x00")
         bare.swarm.sever(peer_id_of(north.key))
-        with trio.fail_after(DEADLINE_S):
-            while swarm.get_connections(visitor) or bare.swarm.get_connections():
-                await trio.testing.wait_all_tasks_blocked(0.005)
+        await wait_while(lambda: swarm.get_connections(visitor) or bare.swarm.get_connections())
 
     await visit()
     with trio.fail_after(DEADLINE_S):
@@ -323,10 +330,8 @@ async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, b
 
 @pytest.mark.slow
 async def test_a_peer_has_no_more_connections_than_allowed_and_the_newest_stay(
-    noise: Road, nursery: trio.Nursery, bare: Bare
+    bare: Bare, north: Site
 ) -> None:
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
     bare.swarm.connection_config.max_connections_per_peer = 100
     dialled: list[INetConn] = []
     with trio.fail_after(DEADLINE_S):
@@ -343,21 +348,15 @@ async def test_the_connection_of_a_removed_peer_is_closed(noise: Road) -> None:
     north, south = await noise.pair(echo, echo)
     north.transport.set_peers([])
     assert tcp_sockets(swarm_of(north)) == []
-    with trio.fail_after(DEADLINE_S):
-        while swarm_of(south).get_connections():
-            await trio.testing.wait_all_tasks_blocked(0.005)
+    await wait_while(swarm_of(south).get_connections)
     assert swarm_of(north).get_connections() == []
     # And nobody goes on dialling it.
     assert isinstance(north.transport, Libp2pTransport)
     assert north.transport._nursery is not None
-    with trio.fail_after(DEADLINE_S):
-        while north.transport._nursery.child_tasks:
-            await trio.testing.wait_all_tasks_blocked(0.005)
+    await wait_while(lambda: north.transport._nursery.child_tasks)
 
 
-async def test_a_peer_has_no_more_streams_than_allowed(noise: Road, bare: Bare) -> None:
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
+async def test_a_peer_has_no_more_streams_than_allowed(bare: Bare, north: Site) -> None:
     await bare.connect(north)
     held = [await bare.swarm.new_stream(peer_id_of(north.key)) for _ in range(STREAMS_PER_PEER_MAX)]
     for stream in held:
@@ -365,16 +364,12 @@ async def test_a_peer_has_no_more_streams_than_allowed(noise: Road, bare: Bare) 
     with pytest.raises((StreamFailure, StreamError)):
         await bare.stream(north)
     await held[0].reset()
-    with trio.fail_after(DEADLINE_S):
-        while swarm_of(north)._streams[peer_id_of(key_of("visitor"))] == STREAMS_PER_PEER_MAX:
-            await trio.testing.wait_all_tasks_blocked(0.005)
+    await wait_while(lambda: swarm_of(north)._streams[peer_id_of(key_of("visitor"))] == STREAMS_PER_PEER_MAX)
     assert (await bare.stream(north)).get_protocol() == PROTOCOL
 
 
-async def test_a_second_stream_takes_over_from_the_first(noise: Road, bare: Bare) -> None:
+async def test_a_second_stream_takes_over_from_the_first(bare: Bare, north: Site) -> None:
     """A peer that asks on a new stream has given up the old one, whether we know of its end or not."""
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
     await bare.connect(north)
     first = await bare.stream(north)
     second = await bare.stream(north)
@@ -388,9 +383,7 @@ async def test_a_second_stream_takes_over_from_the_first(noise: Road, bare: Bare
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize("protocol", ["/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", ""])
-async def test_nothing_is_offered_but_our_protocol(noise: Road, bare: Bare, protocol: str) -> None:
-    north = await noise.start("north", echo)
-    north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
+async def test_nothing_is_offered_but_our_protocol(bare: Bare, protocol: str, north: Site) -> None:
     await bare.connect(north)
     with pytest.raises(StreamFailure):
         await bare.stream(north, TProtocol(protocol))
@@ -440,12 +433,9 @@ async def test_stopping_leaves_no_listener_task_or_descriptor(noise: Road) -> No
 
 async def through_a_relay(noise: Road, nursery: trio.Nursery) -> tuple[Site, Site, Relay]:
     """Two nodes, of which the first dials the second over a relay."""
-    first, second = in_key_order("north", "south")
-    north = await noise.start(first, echo)
-    south = await noise.start(second, echo)
+    north, south = await dialler_and_target(noise)
     relay = Relay(south.peer.addresses[0])
     await nursery.start(relay.run)
-    south.transport.set_peers([Peer(north.name, north.key)])
     north.transport.set_peers([Peer(south.name, south.key, (relay.address,))])
     await north.sees(south)
     await south.sees(north)
@@ -459,12 +449,10 @@ async def test_a_silent_connection_is_replaced(
     monkeypatch.setattr(streams, "SILENT_S_MIN", 0.0)
     north, south, relay = await through_a_relay(noise, nursery)
     relay.hold()
-    reasons: list[Reason] = []
     for _ in range(SILENT_TIMEOUTS_MAX):
         with pytest.raises(RequestError) as caught:
             await north.ask(south, b"", timeout_s=0.02)
-        reasons.append(caught.value.reason)
-    assert reasons == [Reason.TIMEOUT] * SILENT_TIMEOUTS_MAX
+        assert caught.value.reason is Reason.TIMEOUT
     await north.sees(south, up=False)
     await north.sees(south)
     assert await north.ask(south, b"x") == b"x"
@@ -532,5 +520,4 @@ async def test_keys_that_are_none_are_refused() -> None:
     with pytest.raises(ConfigError):
         peer_id_of(b"short")
     assert isinstance(new_host(seed_of("north"), "noise"), BasicHost)
-    logging.getLogger(__name__).debug("the key that peers know us by is %s", key_of("north").hex())
     assert new_host(seed_of("north"), "noise").get_public_key().to_bytes() == key_of("north")

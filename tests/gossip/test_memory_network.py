@@ -12,15 +12,11 @@ from trio.testing import MockClock
 from comity.gossip.gossip import BURST, pace_taken
 from comity.gossip.transport import Reason, RequestError
 from comity.protocol.errors import ConfigError
-from ears import Ear, port
+from ears import Ear, echo, port
 from memory_network import MemoryNetwork, MemoryTransport
 from roads import Site, key_of
 
 pytestmark = pytest.mark.trio
-
-
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
 
 
 async def meet(network: MemoryNetwork, nursery: trio.Nursery, *names: str) -> list[Site]:

@@ -22,6 +22,7 @@ from comity.gossip.streams import (
 )
 from comity.gossip.transport import Bounds, Reason, RequestError
 from comity.protocol.errors import TransportError
+from ears import echo
 from roads import DEADLINE_S
 
 pytestmark = pytest.mark.trio
@@ -95,10 +96,6 @@ def response(number: int, payload: bytes = b"") -> Frame:
     return Frame(FrameKind.RESPONSE, number, payload)
 
 
-async def echo(_peer: str, payload: bytes) -> bytes:
-    return payload
-
-
 async def never(_peer: str, _payload: bytes) -> bytes:
     await trio.sleep_forever()
     raise AssertionError
@@ -111,75 +108,72 @@ async def ask(stream: RequestStream, payload: bytes, into: list[object], timeout
         into.append(exc.reason)
 
 
-async def test_frames_that_wait_together_leave_in_one_write() -> None:
+def requester() -> tuple[Wire, RequestStream, list[object]]:
     wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    return wire, RequestStream(PEER, wire, Bounds()), []
+
+
+async def test_frames_that_wait_together_leave_in_one_write() -> None:
+    wire, stream, answers = requester()
     async with running(stream), trio.open_nursery() as asking:
         wire.gate = trio.Event()
-        asking.start_soon(ask, stream, b"first", found)
+        asking.start_soon(ask, stream, b"first", answers)
         await trio.testing.wait_all_tasks_blocked()
         for number in range(5):
-            asking.start_soon(ask, stream, bytes([number]), found)
+            asking.start_soon(ask, stream, bytes([number]), answers)
         await trio.testing.wait_all_tasks_blocked()
-        asking.start_soon(ask, stream, bytes(BATCH_BYTES), found)
+        asking.start_soon(ask, stream, bytes(BATCH_BYTES), answers)
         await trio.testing.wait_all_tasks_blocked()
         wire.gate.set()
         frames = await wire.heard(7)
         assert [len(FrameReader().feed(write)) for write in wire.writes] == [1, 5, 1]
         wire.say(*(response(frame.request_id, frame.payload) for frame in frames))
-    assert len(found) == 7
-    assert not any(isinstance(answer, Reason) for answer in found)
+    assert len(answers) == 7
+    assert not any(isinstance(answer, Reason) for answer in answers)
 
 
 async def test_a_request_that_timed_out_unsent_is_never_sent(autojump_clock: MockClock) -> None:
-    wire = Wire()
+    wire, stream, answers = requester()
     wire.gate = trio.Event()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
     async with running(stream):
         async with trio.open_nursery() as asking:
-            asking.start_soon(ask, stream, b"in the writer's hands", found)
+            asking.start_soon(ask, stream, b"in the writer's hands", answers)
             await trio.testing.wait_all_tasks_blocked()
-            asking.start_soon(ask, stream, b"still waiting", found)
+            asking.start_soon(ask, stream, b"still waiting", answers)
         wire.gate.set()
         await trio.testing.wait_all_tasks_blocked()
-    assert found == [Reason.TIMEOUT] * 2
+    assert answers == [Reason.TIMEOUT] * 2
     assert len(wire.frames()) == 1
 
 
 async def test_a_silent_connection_is_given_up(autojump_clock: MockClock) -> None:
     """A word in between, even one that answers nothing, shows that the other end lives."""
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    wire, stream, answers = requester()
     async with running(stream, 60) as ended:
         for _ in range(2):
             for _ in range(SILENT_TIMEOUTS_MAX - 1):
-                await ask(stream, b"", found)
+                await ask(stream, b"", answers)
             wire.say(response(999))
             await trio.testing.wait_all_tasks_blocked()
         assert not ended.is_set()
         for _ in range(SILENT_TIMEOUTS_MAX):
-            await ask(stream, b"", found)
+            await ask(stream, b"", answers)
         await ended.wait()
-        assert set(found) == {Reason.TIMEOUT}
+        assert set(answers) == {Reason.TIMEOUT}
         assert stream.silent
-        await ask(stream, b"", found)
-        assert found[-1] is Reason.CLOSED
+        await ask(stream, b"", answers)
+        assert answers[-1] is Reason.CLOSED
 
 
 async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -> None:
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    _, stream, answers = requester()
     async with running(stream, 60) as ended:
         for _ in range(10 * SILENT_TIMEOUTS_MAX):
-            await ask(stream, b"", found, SILENT_S_MIN / 100)
-        await ask(stream, b"", found, -1.0)
+            await ask(stream, b"", answers, SILENT_S_MIN / 100)
+        await ask(stream, b"", answers, -1.0)
         assert not ended.is_set()
-        assert set(found) == {Reason.TIMEOUT}
-        await ask(stream, b"", found, SILENT_S_MIN)
+        assert set(answers) == {Reason.TIMEOUT}
+        await ask(stream, b"", answers, SILENT_S_MIN)
         await ended.wait()
 
 
@@ -188,72 +182,60 @@ async def test_impatience_is_no_evidence_of_silence(autojump_clock: MockClock) -
     [b"\xff" * 8, encode_frame(request(0)), b"\x00\x00\x00\x01\xc0"],
     ids=["too long", "a request", "no frame"],
 )
-async def test_a_peer_that_answers_against_the_rules_ends_the_stream(
-    hostile: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+async def test_a_peer_that_answers_against_the_rules_ends_the_stream(hostile: bytes) -> None:
+    wire, stream, answers = requester()
     async with running(stream) as ended, trio.open_nursery() as asking:
-        asking.start_soon(ask, stream, b"", found)
+        asking.start_soon(ask, stream, b"", answers)
         await wire.heard(1)
         wire.say(hostile)
         await ended.wait()
-    assert found == [Reason.CLOSED]
+    assert answers == [Reason.CLOSED]
     assert not stream.silent
 
 
 @pytest.mark.parametrize("how", ["end", "snap"])
 async def test_requests_end_when_the_stream_ends(how: str) -> None:
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    wire, stream, answers = requester()
     async with running(stream) as ended, trio.open_nursery() as asking:
-        asking.start_soon(ask, stream, b"", found)
-        asking.start_soon(ask, stream, b"", found)
+        asking.start_soon(ask, stream, b"", answers)
+        asking.start_soon(ask, stream, b"", answers)
         await wire.heard(2)
         getattr(wire, how)()
         await ended.wait()
-    assert found == [Reason.CLOSED] * 2
+    assert answers == [Reason.CLOSED] * 2
 
 
 async def test_a_peer_says_no_reason_that_is_not_its_to_say() -> None:
     """Whether it is a member, or was reached, is not for the peer to say."""
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    wire, stream, answers = requester()
     said = [b"busy", b"too_large", b"not_a_member", b"timeout", b"\xff", b""]
     async with running(stream):
         for number, reason in enumerate(said):
             wire.say(Frame(FrameKind.FAILURE, number, reason))
             async with trio.open_nursery() as asking:
-                asking.start_soon(ask, stream, b"", found)
+                asking.start_soon(ask, stream, b"", answers)
                 await wire.heard(number + 1)
                 wire.say(Frame(FrameKind.FAILURE, number, reason))
-    assert found == [Reason.BUSY, Reason.TOO_LARGE, *[Reason.FAILED] * 4]
+    assert answers == [Reason.BUSY, Reason.TOO_LARGE, *[Reason.FAILED] * 4]
 
 
 async def test_a_second_answer_is_ignored() -> None:
-    wire = Wire()
-    stream = RequestStream(PEER, wire, Bounds())
-    found: list[object] = []
+    wire, stream, answers = requester()
     async with running(stream), trio.open_nursery() as asking:
-        asking.start_soon(ask, stream, b"", found)
+        asking.start_soon(ask, stream, b"", answers)
         await wire.heard(1)
         wire.say(response(0, b"one"))
         await trio.testing.wait_all_tasks_blocked()
         wire.say(response(0, b"two"), response(1, b"too soon"))
         await trio.testing.wait_all_tasks_blocked()
-        asking.start_soon(ask, stream, b"", found)
+        asking.start_soon(ask, stream, b"", answers)
         await wire.heard(2)
         wire.say(response(1, b"three"))
-    assert found == [b"one", b"three"]
+    assert answers == [b"one", b"three"]
 
 
 @pytest.mark.parametrize("hostile", [b"\xff" * 8, encode_frame(response(0))], ids=["too long", "an answer"])
-async def test_a_peer_that_asks_against_the_rules_ends_the_stream(
-    hostile: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_peer_that_asks_against_the_rules_ends_the_stream(hostile: bytes) -> None:
     wire = Wire()
     async with running(AnswerStream(PEER, wire, echo, Bounds())) as ended:
         wire.say(request(0, b"fine"))
@@ -282,9 +264,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected() -> None:
     assert asked == 4
 
 
-async def test_a_handler_that_hangs_gives_its_place_back(
-    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_handler_that_hangs_gives_its_place_back(autojump_clock: MockClock) -> None:
     wire = Wire()
     async with running(AnswerStream(PEER, wire, never, Bounds(in_flight=1)), 3 * HANDLER_S_MAX):
         began = trio.current_time()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Awaitable
 from random import Random
 
 import pytest
@@ -39,6 +40,12 @@ class Gate:
             while len(self.seen) < count:
                 self._arrived = trio.Event()
                 await self._arrived.wait()
+
+
+async def fails(reason: Reason, request: Awaitable[bytes]) -> None:
+    with pytest.raises(RequestError) as caught:
+        await request
+    assert caught.value.reason is reason
 
 
 async def test_a_request_is_answered_and_the_handler_knows_who_asks(road: Road) -> None:
@@ -106,9 +113,7 @@ async def test_a_request_times_out_and_its_late_answer_is_no_one_elses(road: Roa
 @pytest.mark.quick
 async def test_an_unknown_peer_is_not_a_member(road: Road) -> None:
     north, south = await road.pair(echo, echo)
-    with pytest.raises(RequestError) as caught:
-        await north.transport.request(name_of("nobody"), b"", timeout_s=1)
-    assert caught.value.reason is Reason.NOT_A_MEMBER
+    await fails(Reason.NOT_A_MEMBER, north.transport.request(name_of("nobody"), b"", timeout_s=1))
     assert await north.ask(south, b"still") == b"still"
 
 
@@ -119,9 +124,7 @@ async def test_a_peer_that_is_down_is_unreachable_at_once(road: Road) -> None:
     peer = south.peer
     await south.stop()
     north.transport.set_peers([peer])
-    with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"", timeout_s=60)
-    assert caught.value.reason is Reason.UNREACHABLE
+    await fails(Reason.UNREACHABLE, north.ask(south, b"", timeout_s=60))
     assert north.transport.connected() == frozenset()
 
 
@@ -138,9 +141,7 @@ async def test_a_stranger_is_refused(road: Road) -> None:
     north.transport.set_peers([south.peer])
     south.transport.set_peers([north.peer])
     await south.sees(north)
-    with pytest.raises(RequestError) as caught:
-        await stranger.ask(north, b"let me in")
-    assert caught.value.reason is Reason.UNREACHABLE
+    await fails(Reason.UNREACHABLE, stranger.ask(north, b"let me in"))
     assert stranger.transport.connected() == frozenset()
     assert gate.seen == []
     # It was refused for who it is: named by north, it is let in.
@@ -156,9 +157,7 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
     assert list(drain(events)) == [PeerEvent(south.name, up=True)]
     await south.stop()
     await north.sees(south, up=False)
-    with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"")
-    assert caught.value.reason is Reason.UNREACHABLE
+    await fails(Reason.UNREACHABLE, north.ask(south, b""))
     back = await road.start("south", echo, again=south)
     back.transport.set_peers([north.peer])
     await north.sees(back)
@@ -173,24 +172,15 @@ async def test_a_peer_that_restarts_is_connected_again(road: Road) -> None:
 async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate)
-    found: list[Reason] = []
-
-    async def ask() -> None:
-        with pytest.raises(RequestError) as caught:
-            await north.ask(south, b"held")
-        found.append(caught.value.reason)
-
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(ask)
+            asking.start_soon(fails, Reason.CLOSED, north.ask(south, b"held"))
             await gate.holds(1)
             north.transport.set_peers([])
             assert north.transport.connected() == frozenset()
-    assert found == [Reason.CLOSED]
+
     await south.sees(north, up=False)
-    with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"")
-    assert caught.value.reason is Reason.NOT_A_MEMBER
+    await fails(Reason.NOT_A_MEMBER, north.ask(south, b""))
     north.transport.set_peers([south.peer])
     await north.sees(south)
     await south.sees(north)
@@ -201,19 +191,11 @@ async def test_a_removed_peer_is_disconnected_and_its_requests_end(road: Road) -
 async def test_requests_end_when_the_peer_stops(road: Road) -> None:
     gate = Gate()
     north, south = await road.pair(echo, gate)
-    found: list[Reason] = []
-
-    async def ask() -> None:
-        with pytest.raises(RequestError) as caught:
-            await north.ask(south, b"held")
-        found.append(caught.value.reason)
-
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as asking:
-            asking.start_soon(ask)
+            asking.start_soon(fails, Reason.CLOSED, north.ask(south, b"held"))
             await gate.holds(1)
             await south.stop()
-    assert found == [Reason.CLOSED]
 
 
 async def test_more_than_the_peer_allows_is_answered_busy(road: Road) -> None:
@@ -252,9 +234,7 @@ async def test_more_than_our_own_window_waits_for_a_place(road: Road) -> None:
             for number in range(5):
                 asking.start_soon(ask, bytes([number]))
             await gate.holds(2)
-            with pytest.raises(RequestError) as caught:
-                await north.ask(south, b"no place", timeout_s=0.05)
-            assert caught.value.reason is Reason.TIMEOUT
+            await fails(Reason.TIMEOUT, north.ask(south, b"no place", timeout_s=0.05))
             assert len(gate.seen) == 2
             gate.open()
     assert sorted(answers) == [bytes([number]) for number in range(5)]
@@ -270,9 +250,7 @@ async def test_what_is_larger_than_a_frame_is_refused(road: Road, caplog: pytest
     north, south = await road.pair(echo, tenfold, bounds=(small, small))
     assert await north.ask(south, bytes(100)) == bytes(1_000)
     for size in (101, 1_001):
-        with pytest.raises(RequestError) as caught:
-            await north.ask(south, bytes(size))
-        assert caught.value.reason is Reason.TOO_LARGE
+        await fails(Reason.TOO_LARGE, north.ask(south, bytes(size)))
     assert await north.ask(south, b"1") == b"1" * 10
 
 
@@ -296,9 +274,7 @@ async def test_a_transport_that_does_not_run_reaches_nobody(road: Road) -> None:
     north, south = await road.pair(echo, echo)
     await north.stop()
     assert north.transport.connected() == frozenset()
-    with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"")
-    assert caught.value.reason is Reason.UNREACHABLE
+    await fails(Reason.UNREACHABLE, north.ask(south, b""))
 
 
 @pytest.mark.quick
@@ -317,6 +293,4 @@ async def test_a_new_key_under_an_old_name_is_another_node(road: Road) -> None:
     north.transport.set_peers([Peer(south.name, key_of("other"), south.peer.addresses)])
     assert north.transport.connected() == frozenset()
     await south.sees(north, up=False)
-    with pytest.raises(RequestError) as caught:
-        await north.ask(south, b"")
-    assert caught.value.reason is Reason.UNREACHABLE
+    await fails(Reason.UNREACHABLE, north.ask(south, b""))

@@ -54,11 +54,12 @@ class Study:
         )
         return await trio.to_thread.run_sync(call)
 
-    async def made(self, result: Any, asset: str) -> tuple[str, int]:
-        """The intent of what a run made, and the number of its attempt."""
-        said = materialized(result)[asset]
-        record = await self.house.ask(lambda client: client.record(said["comity/record"]), "reader")
-        return said["comity/intent"], record["body"]["attempt"]
+    async def made(self, result: Any, asset: str) -> tuple[Any, int]:
+        """The body of the intent of an asset that a run made, and the number of its attempt."""
+        metadata = materialized(result)[asset]
+        record = await self.house.ask(lambda client: client.record(metadata["comity/record"]), "reader")
+        intent = await self.house.ask(lambda client: client.intent(metadata["comity/intent"]), "reader")
+        return intent["body"], record["body"]["attempt"]
 
     async def newest(self, asset: str) -> str:
         """The record of the last version that was made."""
@@ -99,8 +100,7 @@ async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place:
         third = await study.run(again=second.run_id)
         intent, attempt = await study.made(third, "plain/a")
         assert attempt == 3
-        body = (await house.ask(lambda client: client.intent(intent), "reader"))["body"]
-        assert body["run"]["run"] == first.run_id
+        assert intent["run"]["run"] == first.run_id
 
 
 async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place: Path) -> None:
@@ -110,8 +110,7 @@ async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place:
         second = await study.run()
         intent, attempt = await study.made(second, "plain/a")
         assert attempt == 1
-        body = (await house.ask(lambda client: client.intent(intent), "reader"))["body"]
-        assert body["run"]["run"] == second.run_id
+        assert intent["run"]["run"] == second.run_id
 
 
 @pytest.mark.quick
@@ -192,6 +191,5 @@ async def test_a_graph_is_recorded_as_made_from_what_it_has_read(place: Path, fa
         if not result.success:
             result = await study.run(again=result.run_id)
         intent, _ = await study.made(result, "plain/b")
-        body = (await house.ask(lambda client: client.intent(intent), "reader"))["body"]
         assert await source.newest("plain/a") != first
-        assert first in str(body["classes"])
+        assert first in str(intent["classes"])

@@ -14,7 +14,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.client import CheckForm, StepAnswer, StepForm
 from dagster_runs import failure, materialize
-from fake_node import FakeNode, Refusal, execute, fake_home, ungoverned
+from fake_node import FakeNode, Refusal, execute, ungoverned
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -22,9 +22,9 @@ WARN = dg.AssetCheckSeverity.WARN
 
 
 @pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
+def node(node: FakeNode) -> FakeNode:
+    node.otherwise = execute
+    return node
 
 
 @pytest.fixture
@@ -177,12 +177,12 @@ def test_that_a_check_passed_may_go_unsaid(node: FakeNode, resources: dict[str, 
 
 @pytest.mark.slow
 def test_checks_of_what_is_not_governed_are_nobodys_business(
-    tmp_path: Path, resources: dict[str, Any]
+    node: FakeNode, resources: dict[str, Any]
 ) -> None:
-    with fake_home() as home, FakeNode(home).running() as node:
-        assert materialize(node, made(bad), resources=resources).success
-        assert materialize(node, *checking(), resources=resources).success
-        assert node.checks == []
+    node.otherwise = ungoverned
+    assert materialize(node, made(bad), resources=resources).success
+    assert materialize(node, *checking(), resources=resources).success
+    assert node.checks == []
 
 
 def test_what_is_found_in_todays_partition_is_not_said_of_yesterdays(

@@ -1,7 +1,7 @@
 """Every way to put definitions together and to start a run: the gate is the same."""
 
 import datetime as dt
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -43,18 +43,19 @@ class Study:
             ran.append(name)
             return pd.DataFrame({"inst": [901], "time": [5]})
 
-        decorate: Any = dg.asset(name=name, retry_policy=dg.RetryPolicy(max_retries=2), **options)
-        asset: dg.AssetsDefinition = decorate(made)
-        return asset
+        return dg.asset(name=name, retry_policy=dg.RetryPolicy(max_retries=2), **options)(made)
 
     def govern(self, **definitions: Any) -> dg.Definitions:
         options: dict[str, Any] = {"resources": self.resources, **definitions}
         defs = dg.Definitions(**options)
         return govern(defs, home=self.node.home, wait_max_s=0.0)
 
+    def merged_job(self, part: dg.Definitions) -> dg.JobDefinition:
+        defs = dg.Definitions.merge(part, dg.Definitions(resources=self.resources))
+        return govern(defs, home=self.node.home, wait_max_s=0.0).resolve_implicit_global_asset_job_def()
+
     def columns(self, name: str = "released") -> list[str]:
-        columns: list[str] = pq.read_table(self.base / f"{name}.parquet").column_names
-        return columns
+        return pq.read_table(self.base / f"{name}.parquet").column_names
 
 
 @pytest.fixture
@@ -110,9 +111,7 @@ def of_an_automation(study: Study) -> dg.JobDefinition:
 
 
 def of_merged_definitions(study: Study) -> dg.JobDefinition:
-    parts = [dg.Definitions(assets=[study.asset()]), dg.Definitions(resources=study.resources)]
-    defs = govern(dg.Definitions.merge(*parts), home=study.node.home, wait_max_s=0.0)
-    return defs.resolve_implicit_global_asset_job_def()
+    return study.merged_job(dg.Definitions(assets=[study.asset()]))
 
 
 def of_definitions_governed_before_they_are_merged(study: Study) -> dg.JobDefinition:
@@ -145,10 +144,7 @@ class Exports(dg.Component):
 
 def of_a_component(study: Study) -> dg.JobDefinition:
     context = dg.ComponentTree.for_test().load_context
-    built = dg.Definitions.merge(
-        Exports(study.asset()).build_defs(context), dg.Definitions(resources=study.resources)
-    )
-    return govern(built, home=study.node.home, wait_max_s=0.0).resolve_implicit_global_asset_job_def()
+    return study.merged_job(Exports(study.asset()).build_defs(context))
 
 
 WAYS = [
@@ -203,8 +199,7 @@ class Text(dg.UPathIOManager):
         path.write_text(str(obj))
 
     def load_from_path(self, context: dg.InputContext, path: Any) -> str:
-        text: str = path.read_text()
-        return text
+        return path.read_text()
 
 
 class TextFiles(dg.ConfigurableIOManagerFactory[Text]):
@@ -393,8 +388,7 @@ def test_commands_of_dagster_run_governed_steps(
     node.decisions = {"mail": refused}
 
     def command(group: Any, *words: str) -> int:
-        status: int = CliRunner().invoke(group, [*words, "-f", str(file)]).exit_code
-        return status
+        return CliRunner().invoke(group, [*words, "-f", str(file)]).exit_code
 
     assert command(asset_cli, "materialize", "--select", "released", "--partition-range", "a...b") == 0
     written = sorted((tmp_path / "own" / "released").glob("*.parquet"))
@@ -431,13 +425,7 @@ def test_a_folder_of_definitions_is_governed_whole(
         "    return pd.DataFrame({'inst': [1], 'time': [5]})\n"
     )
     monkeypatch.syspath_prepend(str(root / "src"))
-    found = dg.load_from_defs_folder(path_within_project=folder)
-    defs = govern(
-        dg.Definitions.merge(found, dg.Definitions(resources=study.resources)),
-        home=study.node.home,
-        wait_max_s=0.0,
-    )
-    job = defs.resolve_implicit_global_asset_job_def()
+    job = study.merged_job(dg.load_from_defs_folder(path_within_project=folder))
     assert job.execute_in_process().success
     assert study.columns() == ["time"]
     study.node.otherwise = refused
@@ -453,11 +441,6 @@ def test_definitions_that_share_an_asset_are_governed_each(study: Study) -> None
     assert sorted(form.step for form in study.node.steps) == ["other", "released", "released"]
 
 
-def names(events: Sequence[dg.DagsterEvent]) -> Iterator[str]:
-    for event in events:
-        yield event.event_type_value
-
-
 def test_a_failure_of_a_read_is_not_retried_either(study: Study) -> None:
     @dg.asset(retry_policy=dg.RetryPolicy(max_retries=3))
     def report(released: pd.DataFrame) -> pd.DataFrame:
@@ -470,4 +453,4 @@ def test_a_failure_of_a_read_is_not_retried_either(study: Study) -> None:
         file.write(b" ")
     result = materialize(study.node, made, report, select=["report"], resources=study.resources)
     assert failure(result, "report")[1]["comity/causes"][0]["code"] == "digest_differs"
-    assert "STEP_UP_FOR_RETRY" not in list(names(result.all_events))
+    assert not any(event.is_step_up_for_retry for event in result.all_events)

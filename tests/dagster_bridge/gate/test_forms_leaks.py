@@ -70,6 +70,22 @@ def plain_bytes(path: Path) -> bytes:
     )
 
 
+def arrow_asset(table: pa.Table) -> dg.AssetsDefinition:
+    @dg.asset
+    def released() -> pa.Table:
+        return table
+
+    return released
+
+
+def frame_asset(table: pd.DataFrame) -> dg.AssetsDefinition:
+    @dg.asset
+    def released() -> pd.DataFrame:
+        return table
+
+    return released
+
+
 def as_output() -> dg.AssetsDefinition:
     @dg.asset
     def released() -> dg.Output[pd.DataFrame]:
@@ -262,10 +278,7 @@ def odd(kind: str) -> pd.DataFrame:
 
 @pytest.mark.parametrize("kind", ["mixed", "permitted", "shapes"])
 def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path: Path, kind: str) -> None:
-    @dg.asset
-    def released() -> pd.DataFrame:
-        return odd(kind)
-
+    released = frame_asset(odd(kind))
     groups = TermForm("min_group_rows", {"column": "name", "rows": 1})
     result = run(node, tmp_path, released, decide=restricted(["time"], groups))
     text, metadata = failure(result, "released")
@@ -277,17 +290,11 @@ def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path:
 
 
 def test_a_table_that_a_format_cannot_hold_shows_no_value(node: FakeNode, tmp_path: Path) -> None:
-    @dg.asset
-    def released() -> pa.Table:
-        return pa.table({"time": pa.array([10**30], pa.decimal256(60, 0)).view(pa.decimal256(60, 0))})
-
-    @dg.asset(name="released")
-    def unions() -> pa.Table:
-        kinds = pa.array([0, 1], pa.int8())
-        return pa.table(
-            {"time": pa.UnionArray.from_sparse(kinds, [pa.array([SECRET, "b"]), pa.array([1, 2])])}
-        )
-
+    released = arrow_asset(
+        pa.table({"time": pa.array([10**30], pa.decimal256(60, 0)).view(pa.decimal256(60, 0))})
+    )
+    kinds, values = pa.array([0, 1], pa.int8()), [pa.array([SECRET, "b"]), pa.array([1, 2])]
+    unions = arrow_asset(pa.table({"time": pa.UnionArray.from_sparse(kinds, values)}))
     assert run(node, tmp_path, released, decide=execute).success
     result = run(node, tmp_path, unions, decide=execute)
     assert "no parquet file can hold all of time sparse_union" in failure(result, "released")[0]
@@ -305,10 +312,7 @@ NESTED = {
 def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     node: FakeNode, tmp_path: Path, kind: str
 ) -> None:
-    @dg.asset
-    def released() -> pa.Table:
-        return pa.table({"time": NESTED[kind], "name": [SECRET]})
-
+    released = arrow_asset(pa.table({"time": NESTED[kind], "name": [SECRET]}))
     text, metadata = failure(run(node, tmp_path, released), "released")
     assert "column 'time' holds fields of its own" in text
     assert metadata["comity/causes"][0]["code"] == "column_not_restrictable"
@@ -316,17 +320,11 @@ def test_a_field_inside_of_a_permitted_column_is_not_let_through(
 
 
 def test_lists_of_plain_values_and_whole_tables_may_nest(node: FakeNode, tmp_path: Path) -> None:
-    @dg.asset
-    def released() -> pa.Table:
-        return pa.table({"time": [[1, 2]], "name": [SECRET]})
-
+    released = arrow_asset(pa.table({"time": [[1, 2]], "name": [SECRET]}))
     assert run(node, tmp_path, released).success
     assert pq.read_table(tmp_path / "released.parquet").to_pydict() == {"time": [[1, 2]]}
 
-    @dg.asset(name="released")
-    def whole() -> pa.Table:
-        return pa.table(dict(NESTED))
-
+    whole = arrow_asset(pa.table(dict(NESTED)))
     assert run(node, tmp_path, whole, decide=execute).success
     assert pq.read_table(tmp_path / "released.parquet").column("structure").to_pylist()[0]["n"] == 1
 
@@ -353,25 +351,12 @@ def test_no_schema_metadata_of_any_depth_is_written(node: FakeNode, tmp_path: Pa
     schema = pa.schema([pa.field(name, kind, metadata=note) for name, kind in kinds.items()], metadata=note)
     table = pa.Table.from_pydict(rows, schema=schema)
 
-    @dg.asset
-    def released() -> pa.Table:
-        return table
-
-    for form, ending in (("parquet", "parquet"), ("csv", "csv")):
-        assert run(node, tmp_path, released, decide=execute, format=form).success
-        assert SECRET.encode() not in plain_bytes(tmp_path / f"released.{ending}")
-        released = _same(table)
+    for form in ("parquet", "csv"):
+        assert run(node, tmp_path, arrow_asset(table), decide=execute, format=form).success
+        assert SECRET.encode() not in plain_bytes(tmp_path / f"released.{form}")
     back = pq.read_table(tmp_path / "released.parquet")
     assert back.schema.equals(schema)  # apart from metadata, everything is as it was
     assert back.to_pydict() == table.to_pydict()
-
-
-def _same(table: pa.Table) -> dg.AssetsDefinition:
-    @dg.asset(name="released")
-    def again() -> pa.Table:
-        return table
-
-    return again
 
 
 @pytest.mark.parametrize("index", ["plain", "labels", "rows left out", "named", "several"])
@@ -387,10 +372,7 @@ def test_an_index_is_never_written(node: FakeNode, tmp_path: Path, index: str) -
         frame = frame.set_index(["name"], append=True)
     frame.attrs["note"] = SECRET
 
-    @dg.asset
-    def released() -> pd.DataFrame:
-        return frame
-
+    released = frame_asset(frame)
     result = run(node, tmp_path, released)
     assert SECRET not in said(result)
     if index in ("labels", "named", "several"):
@@ -431,10 +413,7 @@ def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path)
     def on_failure(context: dg.HookContext) -> None:
         seen.append((type(context.op_exception).__name__, context.op.name))
 
-    @dg.asset
-    def released() -> pd.DataFrame:
-        return people()
-
+    released = frame_asset(people())
     job = dg.define_asset_job("study", hooks={on_success, on_failure})
     defs = dg.Definitions(
         assets=[released],

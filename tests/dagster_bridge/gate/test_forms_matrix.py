@@ -41,17 +41,12 @@ class Form:
     select: list[str] | None = None
     resources: Mapping[str, Any] = field(default_factory=dict[str, Any])
     dynamic: list[str] = field(default_factory=list[str])
-    retried: bool = True
-
-
-def patients() -> pd.DataFrame:
-    return pd.DataFrame({"inst": [901, 902], "time": [5, 6]})
 
 
 def source() -> dg.AssetsDefinition:
     @dg.asset(name="patients")
     def made() -> pd.DataFrame:
-        return patients()
+        return pd.DataFrame({"inst": [901, 902], "time": [5, 6]})
 
     return made
 
@@ -59,13 +54,17 @@ def source() -> dg.AssetsDefinition:
 RETRY = dg.RetryPolicy(max_retries=2)
 
 
-def plain(note: Note) -> Form:
-    @dg.asset(retry_policy=RETRY)
+def copying(note: Note, **options: Any) -> dg.AssetsDefinition:
+    @dg.asset(retry_policy=RETRY, **options)
     def released(patients: pd.DataFrame) -> pd.DataFrame:
         note()
         return patients
 
-    return Form([released])
+    return released
+
+
+def plain(note: Note) -> Form:
+    return Form([copying(note)])
 
 
 def renamed_input(note: Note) -> Form:
@@ -216,20 +215,12 @@ def config_and_resources(note: Note) -> Form:
 
 
 def other_key(note: Note) -> Form:
-    @dg.asset(retry_policy=RETRY, io_manager_key="files", key=["exports", "released"])
-    def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
-        return patients
-
+    released = copying(note, io_manager_key="files", key=["exports", "released"])
     return Form([released], files=["exports/released"])
 
 
 def of_static_partitions(note: Note) -> Form:
-    @dg.asset(retry_policy=RETRY, partitions_def=dg.StaticPartitionsDefinition(["north", "south"]))
-    def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
-        return patients
-
+    released = copying(note, partitions_def=dg.StaticPartitionsDefinition(["north", "south"]))
     return Form([released], files=["released/partition=south"], partition="south")
 
 
@@ -257,21 +248,13 @@ def of_two_dimensions(note: Note) -> Form:
         "site": dg.StaticPartitionsDefinition(["north"]),
     }
 
-    @dg.asset(retry_policy=RETRY, partitions_def=dg.MultiPartitionsDefinition(dimensions))
-    def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
-        return patients
-
+    released = copying(note, partitions_def=dg.MultiPartitionsDefinition(dimensions))
     partition = dg.MultiPartitionKey({"day": "2024-01-05", "site": "north"})
     return Form([released], files=["released/partition=2024-01-05%7Cnorth"], partition=partition)
 
 
 def of_dynamic_partitions(note: Note) -> Form:
-    @dg.asset(retry_policy=RETRY, partitions_def=dg.DynamicPartitionsDefinition(name="sites"))
-    def released(patients: pd.DataFrame) -> pd.DataFrame:
-        note()
-        return patients
-
+    released = copying(note, partitions_def=dg.DynamicPartitionsDefinition(name="sites"))
     return Form([released], files=["released/partition=a"], partition="a", dynamic=["a", "b"])
 
 
@@ -407,11 +390,13 @@ def unit(result: dg.ExecuteInProcessResult) -> str:
     return next(event.step_key or "" for event in result.all_events if event.is_step_failure)
 
 
+@pytest.fixture
+def bench(node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]) -> Bench:
+    return Bench(node, tmp_path, form)
+
+
 @main_forms
-def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(
-    node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]
-) -> None:
-    bench = Bench(node, tmp_path, form)
+def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(node: FakeNode, bench: Bench) -> None:
     node.otherwise = refused
     result = bench.run()
     _, metadata = failure(result, unit(result))
@@ -425,9 +410,8 @@ def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(
 
 @every_form
 def test_a_restriction_reaches_the_bytes_of_every_form(
-    node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]
+    node: FakeNode, form: Callable[[Note], Form], bench: Bench
 ) -> None:
-    bench = Bench(node, tmp_path, form)
     node.otherwise = restricted(["time"])
     result = bench.run()
     assert result.success
@@ -457,9 +441,8 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
 
 @main_forms
 def test_no_form_parses_an_input_that_is_not_admitted(
-    node: FakeNode, tmp_path: Path, form: Callable[[Note], Form], monkeypatch: pytest.MonkeyPatch
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch, bench: Bench
 ) -> None:
-    bench = Bench(node, tmp_path, form)
     pq.write_table(pa.table({"inst": [1], "time": [1]}), bench.base / "patients.parquet")
     parsed: list[bytes] = []
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))

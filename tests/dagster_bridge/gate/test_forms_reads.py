@@ -20,26 +20,21 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
     pytest.mark.filterwarnings("ignore::dagster.PreviewWarning"),
 ]
+DAYS = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
 
 
-class Loads:
+class Loads(dg.IOManager):
     """A pickling IO manager's stand-in: it says what it is made to load."""
 
     def __init__(self) -> None:
         self.names: list[str] = []
 
-    def manager(self) -> Any:
-        loads = self.names
+    def handle_output(self, context: dg.OutputContext, obj: object) -> None:
+        """Keep nothing."""
 
-        class Pickles(dg.IOManager):
-            def handle_output(self, context: dg.OutputContext, obj: object) -> None:
-                """Keep nothing."""
-
-            def load_input(self, context: dg.InputContext) -> object:
-                loads.append(context.name)
-                return pd.DataFrame({"time": [1]})
-
-        return Pickles()
+    def load_input(self, context: dg.InputContext) -> object:
+        self.names.append(context.name)
+        return pd.DataFrame({"time": [1]})
 
 
 @pytest.fixture
@@ -117,13 +112,8 @@ def test_what_another_io_manager_loads_must_have_a_record(
     made = released()
     node.decisions = {"released": ungoverned, "released_reader": reads_only}
     node.otherwise = execute
-    pickles = loads.manager()
-    result = materialize(
-        node,
-        made,
-        *form(made),
-        resources={"io_manager": pickles, "pickles": pickles, "files": files(tmp_path)},
-    )
+    resources = {"io_manager": loads, "pickles": loads, "files": files(tmp_path)}
+    result = materialize(node, made, *form(made), resources=resources)
     step = next(event.step_key or "" for event in result.all_events if event.is_step_failure)
     text, metadata = failure(result, step)
     assert "released is not admitted: nothing vouches for it" in text
@@ -136,10 +126,7 @@ def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loa
     made = released()
     node.decisions = {"released": ungoverned, "reader": refused}
     result = materialize(
-        node,
-        made,
-        *loaded_by_an_asset(made),
-        resources={"io_manager": loads.manager(), "files": loads.manager()},
+        node, made, *loaded_by_an_asset(made), resources={"io_manager": loads, "files": loads}
     )
     assert failure(result, "reader")[1]["comity/outcome"] == "refuse"
     assert loads.names == []
@@ -147,7 +134,7 @@ def test_a_refused_step_has_nothing_loaded_by_any_io_manager(node: FakeNode, loa
 
 def test_an_ungoverned_step_is_loaded_by_its_own_io_manager(node: FakeNode, loads: Loads) -> None:
     made = released()
-    resources = {"io_manager": loads.manager(), "files": loads.manager()}
+    resources = {"io_manager": loads, "files": loads}
     assert materialize(node, made, *loaded_by_an_asset(made), resources=resources).success
     assert loads.names == ["released"]
 
@@ -189,7 +176,7 @@ def test_an_op_without_assets_has_the_governed_asset_that_it_reads_verified(
 ) -> None:
     made, seen = made_and_altered(node, tmp_path), list[object]()
     node.decisions = {"export": reads_only}
-    for manager, code in ((files(tmp_path), "digest_differs"), (loads.manager(), "content_changed")):
+    for manager, code in ((files(tmp_path), "digest_differs"), (loads, "content_changed")):
         defs = dg.Definitions(
             assets=[made], jobs=[op_of_a_job(made, seen)], resources={"io_manager": manager}
         )
@@ -208,7 +195,7 @@ def test_an_op_that_names_its_asset_itself_is_known_to_read_it(node: FakeNode, l
     def export(table: Any) -> None:
         raise AssertionError("this function must not run")
 
-    @dg.job(resource_defs={"pickles": dg.IOManagerDefinition.hardcoded_io_manager(loads.manager())})
+    @dg.job(resource_defs={"pickles": dg.IOManagerDefinition.hardcoded_io_manager(loads)})
     def nightly() -> None:
         export()
 
@@ -303,16 +290,15 @@ def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
 
 
 def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, tmp_path: Path) -> None:
-    days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     last_three = dg.TimeWindowPartitionMapping(
         start_offset=-2, end_offset=0, allow_nonexistent_upstream_partitions=True
     )
 
-    @dg.asset(partitions_def=days)
+    @dg.asset(partitions_def=DAYS)
     def visits(context: dg.AssetExecutionContext) -> pd.DataFrame:
         return pd.DataFrame({"day": [context.partition_key]})
 
-    @dg.asset(partitions_def=days, ins={"visits": dg.AssetIn("visits", partition_mapping=last_three)})
+    @dg.asset(partitions_def=DAYS, ins={"visits": dg.AssetIn("visits", partition_mapping=last_three)})
     def window(context: dg.AssetExecutionContext, visits: Any) -> pd.DataFrame:
         got[context.partition_key] = visits if isinstance(visits, dict) else {"": visits}
         return pd.concat(got[context.partition_key].values())
@@ -344,12 +330,11 @@ def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, 
 
 
 def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_path: Path) -> None:
-    days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     before = dg.TimeWindowPartitionMapping(
         start_offset=-1, end_offset=-1, allow_nonexistent_upstream_partitions=True
     )
 
-    @dg.asset(partitions_def=days, ins={"past": dg.AssetIn("total", partition_mapping=before)})
+    @dg.asset(partitions_def=DAYS, ins={"past": dg.AssetIn("total", partition_mapping=before)})
     def total(past: Any) -> pd.DataFrame:
         return pd.DataFrame({"n": [1 if past is None else int(past["n"][0]) + 1]})
 
@@ -366,14 +351,13 @@ def test_an_asset_that_reads_its_own_past_has_that_verified(node: FakeNode, tmp_
 
 @pytest.mark.quick
 def test_a_range_reads_the_partitions_of_its_range(node: FakeNode, tmp_path: Path) -> None:
-    days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     policy = dg.BackfillPolicy.single_run()
 
-    @dg.asset(partitions_def=days, backfill_policy=policy)
+    @dg.asset(partitions_def=DAYS, backfill_policy=policy)
     def visits(context: dg.AssetExecutionContext) -> dict[str, pd.DataFrame]:
         return {key: pd.DataFrame({"day": [key]}) for key in context.partition_keys}
 
-    @dg.asset(partitions_def=days, backfill_policy=policy)
+    @dg.asset(partitions_def=DAYS, backfill_policy=policy)
     def cleaned(visits: dict[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
         return visits
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import NoReturn
 
 import dagster as dg
 import pandas as pd
@@ -15,7 +16,7 @@ import dagster_runs
 from comity.dagster_bridge import govern
 from comity.dagster_bridge.dagster_facts.internals import place_gate
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.node.client.forms import RefusalForm, StartAnswer, StartForm, StepAnswer, StepForm, TermForm
+from comity.node.client.forms import RefusalForm, StepAnswer, StepForm, TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.asking import not_permitted
 from comity.steps.evidence.measurement import measure_code
@@ -34,6 +35,13 @@ def asset(name: str = "released") -> dg.AssetsDefinition:
         return 1
 
     return made
+
+
+def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
+    def answer(_form: object) -> NoReturn:
+        raise Refusal(status, *problem)
+
+    return answer
 
 
 @pytest.mark.quick
@@ -151,23 +159,14 @@ def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Pat
 @pytest.mark.quick
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("status", "code", "expected"),
-    [
-        (401, "token_wrong", "token_wrong"),
-        (503, "no_quorum", "no_quorum"),
-        (500, "broken", "broken"),
-        (403, "not_a_member", "not_a_member"),
-    ],
+    ("status", "code"), [(401, "token_wrong"), (503, "no_quorum"), (500, "broken"), (403, "not_a_member")]
 )
-def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: str, expected: str) -> None:
-    def fails(form: StepForm) -> StepAnswer:
-        raise Refusal(status, code, "something is wrong")
-
-    node.otherwise = fails
+def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: str) -> None:
+    node.otherwise = raising(status, code, "something is wrong")
     node.governs("elsewhere.example/**")
     text, metadata = failure(materialize(node, asset()), "released")
     assert "something is wrong" in text
-    assert metadata["comity/causes"] == [{"code": expected}]
+    assert metadata["comity/causes"] == [{"code": code}]
 
 
 def test_a_home_without_a_token_says_which_file_is_missing(home: Path) -> None:
@@ -193,9 +192,7 @@ def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pyt
 
 
 def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
-    def expired(form: StartForm) -> StartAnswer:
-        raise Refusal(409, "permit_expired", "the permit expired at 12:00")
-
+    expired = raising(409, "permit_expired", "the permit expired at 12:00")
     node.otherwise = execute
     node.starts = [expired]
     assert materialize(node, asset()).success
@@ -207,9 +204,7 @@ def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
 
 
 def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> None:
-    def expired(form: StartForm) -> StartAnswer:
-        raise Refusal(409, "permit_expired")
-
+    expired = raising(409, "permit_expired")
     for changed in (restricted(["time"]), refused, deferred):
         node.decisions = {"released": [execute, changed]}
         node.starts = [expired]
@@ -225,10 +220,7 @@ def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> N
 def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_still_be_made(
     node: FakeNode, status: int, code: str, outcome: str, retries: int
 ) -> None:
-    def fails(form: StepForm) -> StepAnswer:
-        raise Refusal(status, code, "something is missing", "make it first")
-
-    node.otherwise = fails
+    node.otherwise = raising(status, code, "something is missing", "make it first")
     result = materialize(node, asset())
     text, metadata = failure(result, "released")
     assert text == "Comity: step released cannot be asked for: something is missing (make it first)"
@@ -239,11 +231,8 @@ def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_sti
 
 @pytest.mark.parametrize("code", ["adverse_held", "permit_used"])
 def test_a_start_that_the_node_denies_ends_the_step(node: FakeNode, code: str) -> None:
-    def denied(form: StartForm) -> StartAnswer:
-        raise Refusal(409, code, "not now")
-
     node.otherwise = execute
-    node.starts = [denied]
+    node.starts = [raising(409, code, "not now")]
     result = materialize(node, asset())
     _, metadata = failure(result, "released")
     assert metadata["comity/causes"][0]["code"] == code

@@ -133,6 +133,10 @@ async def test_any_io_manager_keeps_lineage_and_a_changed_value_is_refused(place
         assert project.read == [place]
 
 
+def database(folder: Path) -> dict[str, Any]:
+    return {"io_manager": DuckDBPandasIOManager(database=str(folder / "own.duckdb"))}
+
+
 def people(*columns: str) -> Any:
     """An asset with these of the columns `inst`, `time` and `day`."""
 
@@ -154,8 +158,7 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
 
     def run(*columns: str, decide: Any) -> dg.ExecuteInProcessResult:
         node.otherwise = decide
-        manager = DuckDBPandasIOManager(database=str(path))
-        return materialize(node, people(*columns), resources={"io_manager": manager})
+        return materialize(node, people(*columns), resources=database(tmp_path))
 
     def kept() -> Any:
         with duckdb.connect(str(path)) as connection:
@@ -214,8 +217,7 @@ def test_rows_stay_until_the_new_ones_are_in(
         connection.execute(f"CREATE SCHEMA plain; CREATE TABLE plain.people ({columns})")
         connection.execute("INSERT INTO plain.people (inst) VALUES (901)")
     node.otherwise = decide
-    manager = DuckDBPandasIOManager(database=str(path))
-    result = materialize(node, people("inst", "time"), resources={"io_manager": manager})
+    result = materialize(node, people("inst", "time"), resources=database(tmp_path))
     with duckdb.connect(str(path), config=AS_DAGSTER) as connection:
         rows = connection.execute("SELECT inst, time FROM plain.people").fetchall()
     assert result.success is not bool(said)
@@ -234,8 +236,7 @@ def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode,
         return pd.DataFrame({"month": ["jan"], "n": [1]})
 
     node.otherwise = restricted(["n"])
-    manager = DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))
-    text, _ = failure(materialize(node, visits, partition="jan", resources={"io_manager": manager}), "visits")
+    text, _ = failure(materialize(node, visits, partition="jan", resources=database(tmp_path)), "visits")
     assert (
         "the permit withholds the column 'month', by which the database finds the rows of a partition" in text
     )
@@ -258,7 +259,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
     monkeypatch.setattr(DuckDbClient, "connect", staticmethod(counted))
     monkeypatch.setattr(versions, "record_kept", lambda *given: seen.append(held[:]) or record(*given))
     node.otherwise = execute
-    resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    resources = database(tmp_path)
     assert materialize(node, people("inst", "time"), resources=resources).success
     assert (seen.count(0), seen[-1]) == (1, [])
     assert not materialize(node, people("time"), resources=resources).success
@@ -271,8 +272,7 @@ def test_only_a_missing_table_counts_as_missing(
 ) -> None:
     path = tmp_path / "own.duckdb"
     node.otherwise = execute
-    manager = DuckDBPandasIOManager(database=str(path))
-    assert materialize(node, people("inst", "time"), resources={"io_manager": manager}).success
+    assert materialize(node, people("inst", "time"), resources=database(tmp_path)).success
     node.otherwise = restricted(["time"])
     select = DuckDbClient.get_select_statement
 
@@ -281,7 +281,7 @@ def test_only_a_missing_table_counts_as_missing(
 
     monkeypatch.setattr(DuckDbClient, "get_select_statement", staticmethod(slow))
     text, _ = failure(
-        materialize(node, people("inst", "time"), resources={"io_manager": manager}), "plain__people"
+        materialize(node, people("inst", "time"), resources=database(tmp_path)), "plain__people"
     )
     assert (
         "the table plain.people has: it cannot be read (TimeoutError: the database does not answer)" in text
@@ -326,8 +326,7 @@ def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_p
         return visits[["n"]].sum().to_frame("n")
 
     node.otherwise = execute
-    manager = DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))
-    options: dict[str, Any] = {"resources": {"io_manager": manager}}
+    options: dict[str, Any] = {"resources": database(tmp_path)}
     tags = {
         "dagster/asset_partition_range_start": "2026-01-01",
         "dagster/asset_partition_range_end": "2026-01-03",

@@ -18,32 +18,51 @@ from fake_node import FakeNode, execute, refused
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
 
 
-class Ran:
-    """Which functions ran."""
-
-    def __init__(self) -> None:
-        self.names: list[str] = []
-
-    def __call__(self, name: str) -> None:
-        self.names.append(name)
-
-
 @pytest.fixture
-def ran() -> Ran:
-    return Ran()
+def ran() -> list[str]:
+    """The functions that ran."""
+    return []
+
+
+def number_asset(name: str, **options: Any) -> dg.AssetsDefinition:
+    @dg.asset(name=name, **options)
+    def made() -> int:
+        return 1
+
+    return made
+
+
+def empty_asset(name: str, **options: Any) -> dg.AssetsDefinition:
+    @dg.asset(name=name, **options)
+    def made() -> None:
+        return None
+
+    return made
+
+
+def plain_job(name: str, step: str, ran: list[str]) -> dg.JobDefinition:
+    @dg.op(name=step)
+    def work() -> None:
+        ran.append(step)
+
+    @dg.job(name=name)
+    def job() -> None:
+        work()
+
+    return job
 
 
 @pytest.mark.slow
-def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: Ran) -> None:
+def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     def patients() -> int:
-        ran("patients")
+        ran.append("patients")
         return 1
 
     node.otherwise = execute
     result = materialize(node, patients)
     assert result.success
-    assert ran.names == ["patients"]
+    assert ran == ["patients"]
     (form,) = node.steps
     assert (form.orchestrator, form.step, form.run) == ("dagster", "patients", result.run_id)
     assert [(each.asset, each.partition, each.columns) for each in form.outputs] == [("patients", "", None)]
@@ -59,14 +78,8 @@ def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: Ran) -> N
 
 @pytest.mark.slow
 def test_the_nearest_purpose_counts(node: FakeNode) -> None:
-    @dg.asset(metadata={"comity/purpose": "research"})
-    def cohort() -> int:
-        return 1
-
-    @dg.asset
-    def invoices() -> int:
-        return 1
-
+    cohort = number_asset("cohort", metadata={"comity/purpose": "research"})
+    invoices = number_asset("invoices")
     node.otherwise = execute
     for tags in ({}, {"comity/purpose": "audit"}):
         assert materialize(node, cohort, invoices, purpose="care", tags=tags).success
@@ -109,21 +122,21 @@ def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
             govern(definitions, home=node.home)
 
 
-def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: Ran) -> None:
+def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     async def refused_one() -> int:
-        ran("refused_one")
+        ran.append("refused_one")
         return 1
 
     @dg.multi_asset(specs=[dg.AssetSpec("left"), dg.AssetSpec("right")])
     async def pair():  # Dagster takes no AsyncIterator here
-        ran("pair")
+        ran.append("pair")
         yield dg.MaterializeResult(asset_key="left")
         yield dg.MaterializeResult(asset_key="right")
 
     node.decisions = {"refused_one": refused, "pair": execute}
     result = materialize(node, refused_one, pair)
-    assert ran.names == ["pair"]
+    assert ran == ["pair"]
     assert {name: made["comity/content"] for name, made in materialized(result).items()} == {
         "left": "not bound",
         "right": "not bound",
@@ -146,20 +159,18 @@ def test_a_subset_of_a_multi_asset_asks_only_for_what_is_selected(node: FakeNode
     assert form.inputs == [InputForm("staged")]
 
 
-def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: Ran) -> None:
+def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: list[str]) -> None:
     @dg.op
     def clean(raw: int) -> int:
-        ran("clean")
+        ran.append("clean")
         return raw
 
     @dg.op
     def count(cleaned: int) -> int:
-        ran("count")
+        ran.append("count")
         return cleaned
 
-    @dg.asset
-    def raw() -> int:
-        return 1
+    raw = number_asset("raw")
 
     def counted_graph(raw: int) -> int:
         return count(clean(raw))
@@ -168,34 +179,25 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: Ran) -
     node.decisions = {"counted": execute}
     result = materialize(node, raw, counted, unbound_reads="allow")
     assert result.success
-    assert ran.names == ["clean", "count"]
+    assert ran == ["clean", "count"]
     asked = [form for form in node.steps if form.step == "counted"]
     assert len(asked) == 2
     assert asked[0] == asked[1]
     assert asked[0].inputs == [InputForm("raw")]
     assert materialized(result)["counted"]["comity/outcome"] == "execute"
     node.decisions = {"counted": refused}
-    ran.names.clear()
+    ran.clear()
     assert not materialize(node, raw, counted, unbound_reads="allow").success
-    assert ran.names == []
+    assert ran == []
 
 
 @pytest.mark.slow
 def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -> None:
     sites = dg.StaticPartitionsDefinition(["north", "south"])
 
-    @dg.asset(partitions_def=sites)
-    def visits() -> int:
-        return 1
-
-    @dg.asset(partitions_def=sites, deps=[visits])
-    def counted() -> None:
-        return None
-
-    @dg.asset(deps=[visits])
-    def total() -> None:
-        return None
-
+    visits = number_asset("visits", partitions_def=sites)
+    counted = empty_asset("counted", partitions_def=sites, deps=[visits])
+    total = empty_asset("total", deps=[visits])
     node.otherwise = execute
     with dg.DagsterInstance.ephemeral() as instance:
         options = {"instance": instance, "unbound_reads": "allow"}
@@ -210,13 +212,11 @@ def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
-    @dg.asset(
+    charts = empty_asset(
+        "charts",
         partitions_def=dg.DynamicPartitionsDefinition(name="patients"),
         backfill_policy=dg.BackfillPolicy.single_run(),
     )
-    def charts() -> None:
-        return None
-
     node.otherwise = execute
     with dg.DagsterInstance.ephemeral() as instance:
         instance.add_dynamic_partitions("patients", ["a", "b", "c"])
@@ -232,31 +232,27 @@ def test_a_range_of_dynamic_partitions_is_one_intent(node: FakeNode) -> None:
 
 @pytest.mark.slow
 def test_keys_of_several_dimensions_travel_as_text(node: FakeNode) -> None:
-    @dg.asset(
+    visits = empty_asset(
+        "visits",
         partitions_def=dg.MultiPartitionsDefinition(
             {
                 "day": dg.StaticPartitionsDefinition(["1", "2"]),
                 "site": dg.StaticPartitionsDefinition(["north"]),
             }
-        )
+        ),
     )
-    def visits() -> None:
-        return None
-
     node.otherwise = execute
     assert materialize(node, visits, partition=dg.MultiPartitionKey({"day": "1", "site": "north"})).success
     assert [each.partition for each in node.steps[0].outputs] == ["1|north"]
 
 
 @pytest.mark.slow
-def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: Ran) -> None:
-    @dg.asset
-    def patients() -> int:
-        return 1
+def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: list[str]) -> None:
+    patients = number_asset("patients")
 
     @dg.asset_check(asset=patients)
     def plausible(patients: int) -> dg.AssetCheckResult:
-        ran("plausible")
+        ran.append("plausible")
         return dg.AssetCheckResult(passed=True)
 
     defs = govern(dg.Definitions(assets=[patients], asset_checks=[plausible]), home=node.home, wait_max_s=0.0)
@@ -264,48 +260,28 @@ def test_an_asset_check_is_gated_and_names_what_it_reads(node: FakeNode, ran: Ra
     assert defs.assets is not None
     result = dg.materialize([patients, plausible], raise_on_error=False)
     assert not result.success
-    assert ran.names == []
+    assert ran == []
     form = next(form for form in node.steps if form.checks)
     assert form.checks == ["patients:plausible"]
     assert (form.outputs, form.inputs) == ([], [InputForm("patients")])
 
 
 @pytest.mark.slow
-def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: Ran) -> None:
-    @dg.op
-    def export() -> None:
-        ran("export")
-
-    @dg.job
-    def nightly() -> None:
-        export()
-
+def test_an_op_of_a_plain_job_is_gated(node: FakeNode, ran: list[str]) -> None:
+    nightly = plain_job("nightly", "export", ran)
     govern(dg.Definitions(jobs=[nightly]), home=node.home, wait_max_s=0.0)
     node.decisions = {"export": refused}
     assert not nightly.execute_in_process(raise_on_error=False).success
-    assert ran.names == []
+    assert ran == []
     assert (node.steps[0].job, node.steps[0].outputs) == ("nightly", [])
     node.decisions = {}
     assert nightly.execute_in_process().success
-    assert ran.names == ["export"]
+    assert ran == ["export"]
 
 
-def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, ran: Ran) -> None:
-    @dg.op
-    def export() -> None:
-        ran("export")
-
-    @dg.job
-    def nightly() -> None:
-        export()
-
-    @dg.op
-    def mail() -> None:
-        ran("mail")
-
-    @dg.job
-    def on_change() -> None:
-        mail()
+def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, ran: list[str]) -> None:
+    nightly = plain_job("nightly", "export", ran)
+    on_change = plain_job("on_change", "mail", ran)
 
     @dg.sensor(job=on_change)
     def changed() -> dg.SkipReason:
@@ -316,12 +292,12 @@ def test_a_job_that_only_a_schedule_or_a_sensor_knows_is_gated(node: FakeNode, r
     node.otherwise = refused
     assert not nightly.execute_in_process(raise_on_error=False).success
     assert not on_change.execute_in_process(raise_on_error=False).success
-    assert ran.names == []
+    assert ran == []
 
 
-def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: Ran) -> None:
+def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: list[str]) -> None:
     def compute(*given: Any) -> Any:  # Dagster allows no annotation of ours on a context
-        ran("bare")
+        ran.append("bare")
         yield dg.Output(1, "result")
 
     bare = dg.OpDefinition(compute_fn=compute, name="bare", outs={"result": dg.Out(int)})
@@ -334,31 +310,31 @@ def test_an_op_made_without_a_decorator_is_gated(node: FakeNode, ran: Ran) -> No
     assert nightly.execute_in_process().success
     node.otherwise = refused
     assert not nightly.execute_in_process(raise_on_error=False).success
-    assert ran.names == ["bare"]
+    assert ran == ["bare"]
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
-def test_an_observation_is_gated(node: FakeNode, ran: Ran) -> None:
+def test_an_observation_is_gated(node: FakeNode, ran: list[str]) -> None:
     @dg.observable_source_asset
     def upstream() -> dg.DataVersion:
-        ran("upstream")
+        ran.append("upstream")
         return dg.DataVersion("1")
 
     defs = govern(dg.Definitions(assets=[upstream]), home=node.home, wait_max_s=0.0)
     job = defs.resolve_implicit_global_asset_job_def()
     node.otherwise = refused
     assert not job.execute_in_process(raise_on_error=False).success
-    assert ran.names == []
+    assert ran == []
     assert (node.steps[0].outputs, node.steps[0].inputs) == ([], [InputForm("upstream")])
     node.otherwise = execute
     assert job.execute_in_process().success
-    assert ran.names == ["upstream"]
+    assert ran == ["upstream"]
 
 
-def test_a_test_may_still_call_an_assets_function(node: FakeNode, ran: Ran) -> None:
+def test_a_test_may_still_call_an_assets_function(node: FakeNode, ran: list[str]) -> None:
     @dg.asset
     def doubled(context: dg.AssetExecutionContext, number: int) -> int:
-        ran("doubled")
+        ran.append("doubled")
         return 2 * number
 
     govern(dg.Definitions(assets=[doubled]), home=node.home)
@@ -369,10 +345,7 @@ def test_a_test_may_still_call_an_assets_function(node: FakeNode, ran: Ran) -> N
 def test_declared_columns_are_asked_for(node: FakeNode) -> None:
     schema = dg.TableSchema(columns=[dg.TableColumn("time", "int"), dg.TableColumn("sex", "int")])
 
-    @dg.asset(metadata={"dagster/column_schema": schema})
-    def released() -> int:
-        return 1
-
+    released = number_asset("released", metadata={"dagster/column_schema": schema})
     node.otherwise = execute
     materialize(node, released)
     assert node.steps[0].outputs[0].columns == ["time", "sex"]
@@ -382,10 +355,7 @@ def test_declared_columns_are_asked_for(node: FakeNode) -> None:
 def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
     partner = dg.AssetSpec("north_released", metadata={"comity/asset": "clinic-north.example/released"})
 
-    @dg.asset(deps=[partner])
-    def pooled() -> None:
-        return None
-
+    pooled = empty_asset("pooled", deps=[partner])
     node.otherwise = execute
     materialize(node, partner, pooled, unbound_reads="allow")
     assert node.steps[0].inputs == [InputForm("clinic-north.example/released")]
@@ -393,17 +363,15 @@ def test_a_partners_asset_is_named_whole(node: FakeNode) -> None:
 
 @pytest.mark.slow
 def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_so(
-    node: FakeNode, ran: Ran
+    node: FakeNode, ran: list[str]
 ) -> None:
     def pair() -> list[dg.AssetsDefinition]:
         # Each time anew: an op keeps the gate that it got first.
-        @dg.asset
-        def released() -> int:
-            return 1
+        released = number_asset("released")
 
         @dg.asset(deps=[released])
         def pooled() -> int:
-            ran("pooled")
+            ran.append("pooled")
             return 2
 
         return [released, pooled]
@@ -412,7 +380,7 @@ def test_an_input_that_is_read_past_verification_is_refused_if_definitions_say_s
     text, metadata = failure(materialize(node, *pair(), unbound_reads="refuse"), "pooled")
     assert "reads released without verification" in text
     assert metadata["comity/causes"][0]["code"] == "input_not_bound"
-    assert ran.names == []
+    assert ran == []
     assert materialized(materialize(node, *pair()))["pooled"]["comity/inputs_not_bound"] == ["released"]
 
 

@@ -47,6 +47,11 @@ def table_asset(name: str, table: object) -> dg.AssetsDefinition:
     return made
 
 
+def is_written(node: FakeNode, value: int, resources: dict[str, Any]) -> bool:
+    node.otherwise = execute
+    return materialize(node, table_asset("released", pa.table({"x": [value]})), resources=resources).success
+
+
 def everything_said(result: dg.ExecuteInProcessResult) -> str:
     return "".join(dg.serialize_value(event) for event in result.all_events)
 
@@ -114,13 +119,10 @@ def test_a_check_that_reads_a_governed_asset_by_itself_is_refused_if_definitions
         ran.append("plausible")
         return dg.AssetCheckResult(passed=True)
 
-    def run(**options: Any) -> dg.ExecuteInProcessResult:
-        defs = dg.Definitions(assets=[released], asset_checks=[plausible])
-        govern(defs, home=node.home, wait_max_s=0.0, **options)
-        return dg.materialize([released, plausible], resources=files(tmp_path), raise_on_error=False)
-
+    defs = dg.Definitions(assets=[released], asset_checks=[plausible])
+    govern(defs, home=node.home, wait_max_s=0.0, unbound_reads="refuse")
     node.decisions, node.otherwise = {"released": execute}, reads_only
-    result = run(unbound_reads="refuse")
+    result = dg.materialize([released, plausible], resources=files(tmp_path), raise_on_error=False)
     assert failure(result, "released_plausible")[1]["comity/causes"][0]["code"] == "input_not_bound"
     assert ran == []
 
@@ -287,13 +289,11 @@ def loaded(folder: Path, node: FakeNode, **options: Any) -> Any:
 def test_a_refused_record_leaves_the_last_good_file(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise = execute
-    assert materialize(node, table_asset("released", pa.table({"x": [1]})), resources=files(tmp_path)).success
+    assert is_written(node, 1, files(tmp_path))
     before = (tmp_path / "own" / "released.parquet").read_bytes()
     with monkeypatch.context() as patched:
         refusing(node, patched, recorded=False)
-        second = table_asset("released", pa.table({"x": [99]}))
-        assert not materialize(node, second, resources=files(tmp_path)).success
+        assert not is_written(node, 99, files(tmp_path))
     assert (tmp_path / "own" / "released.parquet").read_bytes() == before
     assert list((tmp_path / "own" / ".next").iterdir()) == []
     assert loaded(tmp_path, node)["x"].tolist() == [1]
@@ -304,14 +304,11 @@ def test_a_refused_record_leaves_the_last_good_file(
 def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise = execute
     resources = files(tmp_path, publish=["released"])
-    assert materialize(node, table_asset("released", pa.table({"x": [1]})), resources=resources).success
+    assert is_written(node, 1, resources)
     with monkeypatch.context() as patched:
         refusing(node, patched, recorded=True)
-        assert not materialize(
-            node, table_asset("released", pa.table({"x": [2]})), resources=resources
-        ).success
+        assert not is_written(node, 2, resources)
     node.governs(f"{MEMBER}/**")
     again = loaded(tmp_path, node, publish=["released"], exchange=str(tmp_path / "exchange"))
     assert again["x"].tolist() == [2]
@@ -324,8 +321,7 @@ def test_what_was_recorded_as_the_writer_ended_is_put_in_place_at_the_next_read(
 @pytest.mark.slow
 @pytest.mark.parametrize("moved", [0, 1])
 def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, moved: int) -> None:
-    node.otherwise = execute
-    assert materialize(node, table_asset("released", pa.table({"x": [1]})), resources=files(tmp_path)).success
+    assert is_written(node, 1, files(tmp_path))
     own = tmp_path / "own"
     pair = [own / "released.parquet", own / "released.parquet.comity"]
     new = [own / ".next" / f"released.parquet.{'0' * 16}{ending}" for ending in ("", ".comity")]
@@ -338,14 +334,13 @@ def test_a_swap_that_was_cut_short_is_finished(node: FakeNode, tmp_path: Path, m
 
 @pytest.mark.slow
 def test_left_over_bytes_are_taken_away_after_a_day(node: FakeNode, tmp_path: Path) -> None:
-    node.otherwise = execute
     folder = tmp_path / "own" / ".next"
     folder.mkdir(parents=True)
     old, young = (folder / f"released.parquet.{digit * 16}" for digit in "01")
     old.write_bytes(b"")
     young.write_bytes(b"")
     os.utime(old, (1, 1))
-    assert materialize(node, table_asset("released", pa.table({"x": [1]})), resources=files(tmp_path)).success
+    assert is_written(node, 1, files(tmp_path))
     assert (old.exists(), young.exists()) == (False, True)
 
 
@@ -498,8 +493,7 @@ def test_reads_name_the_partition_to_the_node(node: FakeNode, tmp_path: Path) ->
     """The fake's ledger is by partition; what it is asked is what it looks at."""
     asked: list[ReadForm] = []
     node.on_read = asked.append
-    node.otherwise = execute
-    assert materialize(node, table_asset("released", pa.table({"x": [1]})), resources=files(tmp_path)).success
+    assert is_written(node, 1, files(tmp_path))
     assert loaded(tmp_path, node)["x"].tolist() == [1]
     assert [(each.asset, each.partition) for each in asked] == [("released", "")]
     assert (
