@@ -42,11 +42,15 @@ def code_of(finding: object) -> str:
     return finding.cause.code
 
 
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
 # Chains
 
 
-def test_a_credential_is_in_force_from_its_first_second_to_before_its_last() -> None:
-    world = World()
+def test_a_credential_is_in_force_from_its_first_second_to_before_its_last(world: World) -> None:
     link = world[INSTITUTE].credential("operator/a", not_before=START, not_after=START + 10)
     assert code_of(read(world, link, t=START - 1)) == "credential_early"
     assert isinstance(read(world, link, t=START), Chain)
@@ -54,9 +58,8 @@ def test_a_credential_is_in_force_from_its_first_second_to_before_its_last() -> 
     assert code_of(read(world, link, t=START + 10)) == "credential_expired"
 
 
-def test_a_link_above_that_has_ended_ends_what_hangs_on_it() -> None:
+def test_a_link_above_that_has_ended_ends_what_hangs_on_it(world: World) -> None:
     """Each link's time is looked at, also where the one below could not have been narrowed to it."""
-    world = World()
     institute = world[INSTITUTE]
     lead = institute.credential("operator/lead", not_before=START - 20, not_after=START + 10)
     below = institute.credential(
@@ -75,27 +78,23 @@ def chain_of(world: World, links: int) -> list[SignedRecord]:
     return records[::-1]
 
 
-def test_a_chain_has_at_most_so_many_links() -> None:
-    world = World()
+def test_a_chain_has_at_most_so_many_links(world: World) -> None:
     found = read(world, *chain_of(world, CHAIN_MAX))
     assert isinstance(found, Chain)
     assert len(found.links) == CHAIN_MAX
     assert code_of(read(world, *chain_of(world, CHAIN_MAX + 1))) == "credential_chain_long"
 
 
-def test_only_a_credential_is_a_link() -> None:
-    world = World()
+def test_only_a_credential_is_a_link(world: World) -> None:
     record = world[INSTITUTE].certificate
     assert code_of(read(world, record)) == "credential_wrong"
 
 
-def test_a_missing_link_is_named() -> None:
-    world = World()
+def test_a_missing_link_is_named(world: World) -> None:
     lead, agent = chain_of(world, 2)[::-1]
     held(world, lead)
     found = read(world, agent)
     assert code_of(found) == "credential_missing"
-    assert isinstance(found, Finding)
     assert found.mode is Mode.DEFER
     assert found.needs[0].parameters == {"id": lead.id.hex()[:16]}
 
@@ -110,9 +109,8 @@ def test_a_root_is_signed_by_a_key_that_the_epoch_lists() -> None:
     assert code_of(read_chain(link.id, relied, there, world.taxonomy, START)) == "credential_unrooted"
 
 
-def test_credential_that_a_node_signed_roots_nothing() -> None:
+def test_credential_that_a_node_signed_roots_nothing(world: World) -> None:
     """A certificate vouches for a node's key and is no link: only organizations and holders delegate."""
-    world = World()
     institute = world[INSTITUTE]
     own = next(iter(held(world, institute.credentials["automation/main"][1]).values())).body
     signed = institute.node.write("credential", own, START - 500, name="signed")
@@ -134,12 +132,10 @@ def test_an_authority_class_is_issued_by_those_whom_the_taxonomy_names(
     assert isinstance(found, Chain) == (code is None)
 
 
-def test_every_class_of_a_root_is_published() -> None:
-    world = World()
+def test_every_class_of_a_root_is_published(world: World) -> None:
     link = world[INSTITUTE].credential("operator/a", classes=("data-steward", "invented"))
     found = read(world, link)
     assert code_of(found) == "authority_class_unknown"
-    assert isinstance(found, Finding)
     assert found.cause.parameters == {"authority_class": "invented"}
 
 
@@ -215,9 +211,14 @@ def test_a_pattern_may_lie_within_any_of_those_above() -> None:
     ],
 )
 def test_each_bound_of_a_credential_is_named(
-    changes: dict[str, Any], action: str, asset: str, realm: str, purpose: str, bound: str | None
+    world: World,
+    changes: dict[str, Any],
+    action: str,
+    asset: str,
+    realm: str,
+    purpose: str,
+    bound: str | None,
 ) -> None:
-    world = World()
     chain = read(world, world[INSTITUTE].credential("operator/a", **changes))
     assert isinstance(chain, Chain)
     problem = bound_problem(chain, action, f"{INSTITUTE}/{asset}", realm, purpose)
@@ -255,9 +256,8 @@ def ticketed(world: World, intent: SignedRecord, *tickets: SignedRecord, who: st
     ],
 )
 def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
-    changes: dict[str, Any], code: str | None, bound: str | None
+    world: World, changes: dict[str, Any], code: str | None, bound: str | None
 ) -> None:
-    world = World()
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     groups = (
@@ -276,8 +276,7 @@ def test_a_ticket_covers_run_job_purpose_assets_and_partitions(
         assert found.cause.parameters.get("bound") == bound
 
 
-def test_a_ticket_that_does_not_fit_hides_no_other_that_does() -> None:
-    world = World()
+def test_a_ticket_that_does_not_fit_hides_no_other_that_does(world: World) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     intent = institute.intent("plain/a", who="operator/a")
@@ -287,8 +286,7 @@ def test_a_ticket_that_does_not_fit_hides_no_other_that_does() -> None:
     assert code_of(ticketed(world, intent, *wrong, who="operator/a")) == "ticket_bound"
 
 
-def test_a_ticket_of_somebody_else_is_none() -> None:
-    world = World()
+def test_a_ticket_of_somebody_else_is_none(world: World) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a")
     institute.credential("operator/b")
@@ -300,8 +298,7 @@ def test_a_ticket_of_somebody_else_is_none() -> None:
     assert found.mode is Mode.DEFER
 
 
-def test_what_a_holder_signed_besides_is_no_ticket() -> None:
-    world = World()
+def test_what_a_holder_signed_besides_is_no_ticket(world: World) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a", actions=("materialize", "approve"))
     intent = institute.intent("plain/a", who="operator/a")
@@ -310,8 +307,7 @@ def test_what_a_holder_signed_besides_is_no_ticket() -> None:
     assert code_of(ticketed(world, intent, approval, who="operator/a")) == "ticket_missing"
 
 
-def test_only_automation_under_the_intents_own_key_needs_no_ticket() -> None:
-    world = World()
+def test_only_automation_under_the_intents_own_key_needs_no_ticket(world: World) -> None:
     institute = world[INSTITUTE]
     cases = (
         ("automation/own", "automation", "node/n1", None),
@@ -364,15 +360,18 @@ class Asked:
         return classes, [str(note.cause.parameters["reason"]) for note in notes]
 
 
-def test_an_approval_counts_by_the_classes_of_its_author() -> None:
-    asked = Asked()
+@pytest.fixture
+def asked() -> Asked:
+    return Asked()
+
+
+def test_an_approval_counts_by_the_classes_of_its_author(asked: Asked) -> None:
     mine = asked.world[SOUTH].approve(APPROVER, asked.intent)
     assert asked.approvals(mine) == (frozenset({DPO}), [])
     assert asked.approvals() == (frozenset(), [])
 
 
-def test_approval_that_says_anything_but_approved() -> None:
-    asked = Asked()
+def test_approval_that_says_anything_but_approved(asked: Asked) -> None:
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
     said = holder.write("observation", body, START, subject=(asked.intent.id,), outcome="passed")
@@ -380,24 +379,21 @@ def test_approval_that_says_anything_but_approved() -> None:
 
 
 @pytest.mark.parametrize("by", ["owner", "node"])
-def test_approval_by_a_key_that_is_nobodys_own(by: str) -> None:
+def test_approval_by_a_key_that_is_nobodys_own(asked: Asked, by: str) -> None:
     """An organization or its node approves nothing: a person does, by the key of a credential."""
-    asked = Asked()
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
     author = getattr(asked.world[SOUTH], by)
     said = author.write("observation", body, START, subject=(asked.intent.id,), outcome="approved")
     assert asked.approvals(said) == (frozenset(), ["not_an_approval"])
 
 
-def test_observation_that_is_no_approval_approves_nothing() -> None:
-    asked = Asked()
+def test_observation_that_is_no_approval_approves_nothing(asked: Asked) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent, claim="check")
     assert asked.approvals(said) == (frozenset(), [])
 
 
-def test_approval_whose_header_names_another_intent() -> None:
+def test_approval_whose_header_names_another_intent(asked: Asked) -> None:
     """What was shown may be equal: the approval is for the intent that its header lists."""
-    asked = Asked()
     other = asked.world[INSTITUTE].intent("pooled", run="other")
     holder, _ = asked.world[SOUTH].credentials[APPROVER]
     body = Observation(salt=NO_SALT, claim="approval", shown=asked.intent.header.body.digest)
@@ -406,21 +402,18 @@ def test_approval_whose_header_names_another_intent() -> None:
 
 
 @pytest.mark.parametrize(("not_after", "counts"), [(0, True), (START + 1, True), (START, False)])
-def test_approval_ends_with_its_last_second(not_after: int, *, counts: bool) -> None:
-    asked = Asked()
+def test_approval_ends_with_its_last_second(asked: Asked, not_after: int, *, counts: bool) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent, not_after=not_after)
     assert asked.approvals(said) == ((frozenset({DPO}), []) if counts else (frozenset(), ["expired"]))
 
 
-def test_approval_whose_chain_is_not_relied_on() -> None:
-    asked = Asked()
+def test_approval_whose_chain_is_not_relied_on(asked: Asked) -> None:
     said = asked.world[SOUTH].approve(APPROVER, asked.intent)
     assert asked.approvals(said, without_chain=True) == (frozenset(), ["credential_missing"])
 
 
-def test_approval_by_the_requester_under_another_name() -> None:
+def test_approval_by_the_requester_under_another_name(asked: Asked) -> None:
     """The key of the node that asks, in a credential for somebody else."""
-    asked = Asked()
     asked.world[INSTITUTE].credential(
         APPROVER, held_by="node/n1", classes=(DPO,), actions=("approve",), assets=ASSETS
     )
@@ -428,8 +421,7 @@ def test_approval_by_the_requester_under_another_name() -> None:
     assert asked.approvals(said) == (frozenset(), ["own_intent"])
 
 
-def test_approval_by_the_requester_under_another_key() -> None:
-    asked = Asked()
+def test_approval_by_the_requester_under_another_key(asked: Asked) -> None:
     asked.world[INSTITUTE].credential("operator/both")
     requester = asked.world[INSTITUTE].credentials["operator/both"]
     second = asked.world[INSTITUTE].credential(
@@ -441,8 +433,7 @@ def test_approval_by_the_requester_under_another_key() -> None:
     assert asked.approvals(said, who="operator/first") == (frozenset(), ["own_intent"])
 
 
-def test_approval_by_whoever_delegated_to_the_requester() -> None:
-    asked = Asked()
+def test_approval_by_whoever_delegated_to_the_requester(asked: Asked) -> None:
     institute = asked.world[INSTITUTE]
     institute.credential(
         "operator/lead", classes=(DPO,), actions=("approve", "materialize"), assets=ASSETS, delegations=2
@@ -465,8 +456,7 @@ def test_approval_that_its_credential_does_not_cover_wholly() -> None:
     assert asked.approvals(said) == (frozenset({DPO}), [])
 
 
-def test_approvals_of_several_are_all_told() -> None:
-    asked = Asked()
+def test_approvals_of_several_are_all_told(asked: Asked) -> None:
     asked.world[SOUTH].credential(
         "operator/two", classes=("data-steward",), actions=("approve",), assets=ASSETS
     )

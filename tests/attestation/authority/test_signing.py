@@ -35,6 +35,7 @@ IDENTITY = (1).to_bytes(32, "little")
 TORSION = bytes.fromhex("c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a")
 """A point of order 8."""
 SEED = bytes(range(32))
+SIGNER = SigningKey.from_seed(SEED)
 MESSAGE = b"admit this"
 
 
@@ -100,42 +101,37 @@ def test_what_is_signed_verifies_here_and_elsewhere(seed: bytes, message: bytes)
 
 @given(at=st.integers(0, 63), bit=st.integers(0, 7), in_message=st.booleans())
 def test_no_bit_of_a_signature_or_message_can_change(at: int, bit: int, *, in_message: bool) -> None:
-    signer = SigningKey.from_seed(SEED)
-    message, signature = bytearray(64), bytearray(signer.sign(bytes(64)))
+    message, signature = bytearray(64), bytearray(SIGNER.sign(bytes(64)))
     (message if in_message else signature)[at] ^= 1 << bit
-    assert not verify_signature(signer.public, bytes(message), bytes(signature))
+    assert not verify_signature(SIGNER.public, bytes(message), bytes(signature))
 
 
 def test_s_is_below_the_order_of_the_group() -> None:
-    signer = SigningKey.from_seed(SEED)
-    signature = signer.sign(MESSAGE)
+    signature = SIGNER.sign(MESSAGE)
     more = int.from_bytes(signature[32:], "little") + ORDER
-    assert not verify_signature(signer.public, MESSAGE, signature[:32] + more.to_bytes(32, "little"))
+    assert not verify_signature(SIGNER.public, MESSAGE, signature[:32] + more.to_bytes(32, "little"))
 
 
 def test_r_with_a_part_of_small_order_is_refused() -> None:
     """The equation holds only when it is multiplied by the cofactor; this rule does not multiply."""
-    signer = SigningKey.from_seed(SEED)
     point = base_times(12345)
     assert verify_signature(
-        signer.public, MESSAGE, crafted(point, 12345, signer.public.value, scalar_of(SEED))
+        SIGNER.public, MESSAGE, crafted(point, 12345, SIGNER.public.value, scalar_of(SEED))
     )
     moved = nacl.bindings.crypto_core_ed25519_add(point, TORSION)
-    signature = crafted(moved, 12345, signer.public.value, scalar_of(SEED))
-    assert not verify_signature(signer.public, MESSAGE, signature)
+    signature = crafted(moved, 12345, SIGNER.public.value, scalar_of(SEED))
+    assert not verify_signature(SIGNER.public, MESSAGE, signature)
 
 
 def test_r_of_small_order_is_refused_although_openssl_accepts_it() -> None:
-    signer = SigningKey.from_seed(SEED)
-    signature = crafted(IDENTITY, 0, signer.public.value, scalar_of(SEED))
-    assert openssl_accepts(signer.public.value, signature)
-    assert not verify_signature(signer.public, MESSAGE, signature)
+    signature = crafted(IDENTITY, 0, SIGNER.public.value, scalar_of(SEED))
+    assert openssl_accepts(SIGNER.public.value, signature)
+    assert not verify_signature(SIGNER.public, MESSAGE, signature)
 
 
 @pytest.mark.parametrize("length", [0, 1, 32, 63, 65, 4_096])
 def test_a_signature_has_64_bytes(length: int) -> None:
-    signer = SigningKey.from_seed(SEED)
-    assert not verify_signature(signer.public, MESSAGE, (signer.sign(MESSAGE) * 64)[:length])
+    assert not verify_signature(SIGNER.public, MESSAGE, (SIGNER.sign(MESSAGE) * 64)[:length])
 
 
 # Keys
@@ -178,7 +174,7 @@ def test_a_key_of_small_order_is_not_admitted(value: bytes) -> None:
 
 
 def test_a_key_with_a_part_of_small_order_is_not_admitted() -> None:
-    mixed = nacl.bindings.crypto_core_ed25519_add(SigningKey.from_seed(SEED).public.value, TORSION)
+    mixed = nacl.bindings.crypto_core_ed25519_add(SIGNER.public.value, TORSION)
     assert key_problem(public(mixed)) is not None
 
 
@@ -198,7 +194,7 @@ def test_a_key_has_32_bytes(length: int) -> None:
 
 
 def test_an_unknown_suite_is_not_admitted() -> None:
-    good = SigningKey.from_seed(SEED).public.value
+    good = SIGNER.public.value
     assert key_problem(PublicKey(suite="ed25519ph", value=good)) is not None
     assert not verify_signature(
         PublicKey(suite="ml-dsa-65", value=good), MESSAGE, SigningKey(SEED).sign(MESSAGE)
@@ -211,15 +207,14 @@ def test_an_honest_key_is_admitted(name: str) -> None:
 
 
 def test_the_id_of_a_key_names_suite_and_key() -> None:
-    its_key = SigningKey.from_seed(SEED).public
+    its_key = SIGNER.public
     assert key_id(its_key) == hashlib.sha256(b"comity key v1\0ed25519\0" + its_key.value).digest()
     # The zero byte keeps suite and key apart.
     assert key_id(PublicKey("a", b"b" * 4)) != key_id(PublicKey("ab", b"b" * 3))
 
 
 def test_a_secret_shows_nowhere() -> None:
-    signer = SigningKey.from_seed(SEED)
-    for text in (repr(signer), str(signer), f"{signer}"):
+    for text in (repr(SIGNER), str(SIGNER), f"{SIGNER}"):
         assert SEED.hex() not in text
         assert SEED.hex()[:16] not in text
     with pytest.raises(ConfigError) as caught:

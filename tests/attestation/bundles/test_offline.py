@@ -12,16 +12,20 @@ from hypothesis import strategies as st
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles import offline
+from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.tally import full_extents
+from comity.protocol.bodies.execution import Claim, Permit
+from comity.protocol.bodies.outcome import Mode, execute
 from comity.protocol.errors import ComityError, DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
-from comity.protocol.writing.envelope import SignedRecord, assemble
+from comity.protocol.writing.envelope import assemble
 from comity.protocol.writing.identifiers import sha256
-from stories import Pooled
-from world import ENGINES, INSTITUTE, NORTH, START, Organization, World
+from stories import Pooled, roots_of
+from world import ENGINES, INSTITUTE, NORTH, START, World
 
 STORY = Pooled.told()
 DATA = STORY.bundle().encoded()
@@ -97,9 +101,10 @@ def test_any_missing_record_is_named() -> None:
     bundle = decode_bundle(DATA)
     for index in range(len(bundle.records)):
         records = bundle.records[:index] + bundle.records[index + 1 :]
-        with pytest.raises(VerificationError) as caught:
-            verify_bundle(dataclasses.replace(bundle, records=records).encoded(), ROOTS, ENGINES)
-        assert caught.value.reason in {"record_missing", "authority_missing"}
+        assert reason_of(dataclasses.replace(bundle, records=records).encoded(), ROOTS) in {
+            "record_missing",
+            "authority_missing",
+        }
 
 
 def test_reordered_records_are_refused() -> None:
@@ -127,8 +132,6 @@ def test_bundle_that_is_its_own_root() -> None:
     own = World((*sorted(STORY.world.members)[:3], "mallory.example"))
     tracked = own.decide(own[NORTH].intent("plain/a"))
     target = own[NORTH].actuate(tracked.permit.record)
-    from comity.attestation.bundles.exporting import export_bundle
-
     forged = export_bundle((target.id,), own[NORTH].holdings)
     assert reason_of(forged.encoded()) == "roots_other"
     pretended = dataclasses.replace(forged, coalition=ROOTS.coalition)
@@ -162,10 +165,6 @@ def test_vote_that_no_judgement_gives() -> None:
     world = World()
     north = world[NORTH]
     tracked = world.decide(north.intent("forbidden/a"))
-    from comity.attestation.judgement.tally import full_extents
-    from comity.protocol.bodies.execution import Claim, Permit
-    from comity.protocol.bodies.outcome import Mode, execute
-
     full = full_extents(tracked.intent.body)[0]
     votes = []
     for name, vote in sorted(tracked.votes.items())[:3]:
@@ -186,14 +185,9 @@ def test_vote_that_no_judgement_gives() -> None:
     )
     permit = north.node.write("permit", body, START, subject=(tracked.intent.id,))
     north.holdings.admit([*votes, permit])
-    from comity.attestation.bundles.exporting import export_bundle
-
     bundle: Bundle = export_bundle((permit.id,), north.holdings)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    with pytest.raises(VerificationError) as caught:
-        verify_bundle(bundle.encoded(), roots, ENGINES)
-    assert caught.value.reason == "judgement_differs"
-    assert verify_bundle(bundle.encoded(), roots, {}).level == "signed"
+    assert reason_of(bundle.encoded(), roots_of(world)) == "judgement_differs"
+    assert verify_bundle(bundle.encoded(), roots_of(world), {}).level == "signed"
 
 
 def test_work_started_after_the_permit_ended() -> None:
@@ -201,7 +195,7 @@ def test_work_started_after_the_permit_ended() -> None:
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
     made = north.actuate(tracked.permit.record)
-    start = north.holdings.get(made_start(north, made))
+    start = north.holdings.get(north.holdings.get(made.id).body.start)
     assert start is not None
     late = north.node.write(
         "start", msgspec.structs.replace(start.body, salt=NO_SALT), tracked.permit.body.expires + 1
@@ -216,20 +210,8 @@ def test_work_started_after_the_permit_ended() -> None:
         governance=made.header.governance,
     )
     north.holdings.admit([forged])
-    from comity.attestation.bundles.exporting import export_bundle
-
     bundle = export_bundle((forged.id,), north.holdings)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    with pytest.raises(VerificationError) as caught:
-        verify_bundle(bundle.encoded(), roots, ENGINES)
-    assert caught.value.reason == "permit_expired"
-
-
-def made_start(organization: Organization, actuation: SignedRecord) -> bytes:
-    record = organization.holdings.get(actuation.id)
-    assert record is not None
-    start: bytes = record.body.start
-    return start
+    assert reason_of(bundle.encoded(), roots_of(world)) == "permit_expired"
 
 
 def test_two_actuations_of_one_slot() -> None:
@@ -239,10 +221,5 @@ def test_two_actuations_of_one_slot() -> None:
     for run in ("one", "two"):
         tracked = world.decide(north.intent("plain/a", run=run))
         made.append(north.actuate(tracked.permit.record).id)
-    from comity.attestation.bundles.exporting import export_bundle
-
     bundle = export_bundle(made, north.holdings)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    with pytest.raises(VerificationError) as caught:
-        verify_bundle(bundle.encoded(), roots, ENGINES)
-    assert caught.value.reason == "slot_twice"
+    assert reason_of(bundle.encoded(), roots_of(world)) == "slot_twice"

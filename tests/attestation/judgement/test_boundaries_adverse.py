@@ -81,11 +81,15 @@ def taken_back(by: Author, subject: bytes) -> SignedRecord:
     return by.write("revocation", Revocation(salt=NO_SALT, reason="key_lost"), START, subject=(subject,))
 
 
+@pytest.fixture
+def table() -> Table:
+    return Table()
+
+
 # What concerns an ask
 
 
-def test_what_falls_with_its_authority_brings_its_authority_in() -> None:
-    table = Table()
+def test_what_falls_with_its_authority_brings_its_authority_in(table: Table) -> None:
     institute = table.institute
     made = table.verified(table.made())
     ticket = table.verified(institute.ticket("automation/main", ["plain/a"]))
@@ -106,17 +110,15 @@ def test_what_falls_with_its_authority_brings_its_authority_in() -> None:
     }
 
 
-def test_the_organizations_own_records_bring_no_authority_in() -> None:
-    table = Table()
+def test_the_organizations_own_records_bring_no_authority_in(table: Table) -> None:
     link = table.verified(table.institute.credential("operator/a"))
     assert link.authority is None
     assert concerned_ids((link,), link, link) == {link.id}
 
 
 @pytest.mark.parametrize("of", ["intent", "ask"])
-def test_the_authority_of_intent_and_ask_is_concerned(of: str) -> None:
+def test_the_authority_of_intent_and_ask_is_concerned(table: Table, of: str) -> None:
     """Each by itself: another node may ask for what one node filed."""
-    table = Table()
     second = table.institute.certify("n2")
     table.verified(second)
     author = table.institute.node_author("n2", second)
@@ -127,8 +129,7 @@ def test_the_authority_of_intent_and_ask_is_concerned(of: str) -> None:
     assert found.struck == {second.id: "revoked"}
 
 
-def test_only_what_was_promoted_has_a_slot() -> None:
-    table = Table()
+def test_only_what_was_promoted_has_a_slot(table: Table) -> None:
     made = table.verified(table.made())
     assert slot_of(made) == (INSTITUTE, f"{INSTITUTE}/plain/made", "", 1)
     assert slot_of(table.intent) is None
@@ -153,8 +154,7 @@ def test_each_effect_by_itself_makes_another_judgement() -> None:
 # Who takes back what
 
 
-def test_taking_back_says_so() -> None:
-    table = Table()
+def test_taking_back_says_so(table: Table) -> None:
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
     found = table.weigh([record], [link])
@@ -163,9 +163,8 @@ def test_taking_back_says_so() -> None:
     assert not found.against
 
 
-def test_what_was_decided_and_done_cannot_be_taken_back() -> None:
+def test_what_was_decided_and_done_cannot_be_taken_back(table: Table) -> None:
     """Votes, permits, starts and actuations stand, whoever would take them back."""
-    table = Table()
     made = table.verified(table.made())
     permit = table.verified(table.institute.holdings.get(made.body.permit).record)
     start = table.verified(table.institute.holdings.get(made.body.start).record)
@@ -177,9 +176,8 @@ def test_what_was_decided_and_done_cannot_be_taken_back() -> None:
             assert table.weigh([taken_back(author, done.id)], [done.record]) == AdverseEffects()
 
 
-def test_who_may_take_back_what_a_holder_signed() -> None:
+def test_who_may_take_back_what_a_holder_signed(table: Table) -> None:
     """The organization, the signer, and every key above it; nobody else of the same member, and no other member."""
-    table = Table()
     institute = table.institute
     top = institute.credential("operator/top", delegations=3)
     middle = institute.credential("operator/middle", under="operator/top", delegations=2)
@@ -206,17 +204,15 @@ def test_who_may_take_back_what_a_holder_signed() -> None:
     )
 
 
-def test_what_nobody_relies_on_is_not_concerned() -> None:
-    table = Table()
+def test_what_nobody_relies_on_is_not_concerned(table: Table) -> None:
     link = table.institute.credential("operator/a")
     record = taken_back(table.institute.owner, link.id)
     assert table.weigh([record]) == AdverseEffects()
     assert table.weigh([record], known=[link]) == AdverseEffects()
 
 
-def test_one_record_acts_on_each_subject_that_it_names() -> None:
+def test_one_record_acts_on_each_subject_that_it_names(table: Table) -> None:
     """A subject that is not concerned hides no other."""
-    table = Table()
     links = [table.institute.credential(f"operator/{n}") for n in range(4)]
     body = Revocation(salt=NO_SALT, reason="key_lost")
     record = table.institute.owner.write("revocation", body, START, subject=tuple(x.id for x in links))
@@ -225,16 +221,14 @@ def test_one_record_acts_on_each_subject_that_it_names() -> None:
     assert found.ids == (record.id,)
 
 
-def test_the_intent_and_the_ask_can_be_taken_back() -> None:
-    table = Table()
+def test_the_intent_and_the_ask_can_be_taken_back(table: Table) -> None:
     for record in (table.intent, table.ask):
         found = table.weigh([taken_back(table.institute.owner, record.id)])
         assert found.struck == ({record.id: "revoked"} if record is table.intent else {})
 
 
-def test_a_node_takes_back_what_it_signed_itself() -> None:
+def test_a_node_takes_back_what_it_signed_itself(table: Table) -> None:
     """Under its own key; another node of the member is not asked."""
-    table = Table()
     second = table.institute.certify("n2")
     table.verified(second)
     evidence = table.institute.evidence(table.intent.record)
@@ -245,8 +239,7 @@ def test_a_node_takes_back_what_it_signed_itself() -> None:
     assert table.weigh([taken_back(other, evidence.id)], [evidence]) == AdverseEffects()
 
 
-def test_a_certificate_that_is_not_at_hand_cannot_be_struck() -> None:
-    table = Table()
+def test_a_certificate_that_is_not_at_hand_cannot_be_struck(table: Table) -> None:
     record = taken_back(table.institute.owner, table.institute.certificate.id)
     assert table.weigh([record]) == AdverseEffects()
     assert table.weigh([record], known=[table.institute.certificate]).counts()
@@ -255,8 +248,7 @@ def test_a_certificate_that_is_not_at_hand_cannot_be_struck() -> None:
 # Who reports
 
 
-def test_a_report_against_the_ask_changes_nothing() -> None:
-    table = Table()
+def test_a_report_against_the_ask_changes_nothing(table: Table) -> None:
     assert table.weigh([table.said_of(table.ask.id)]) == AdverseEffects()
 
 
@@ -272,9 +264,8 @@ def test_a_report_against_the_ask_changes_nothing() -> None:
     ],
 )
 def test_writer_owner_and_observer_report_what_was_made(
-    by: str, observers: tuple[str, ...], *, counts: bool
+    table: Table, by: str, observers: tuple[str, ...], *, counts: bool
 ) -> None:
-    table = Table()
     made = table.verified(table.made())
     state = made.header.governance
     assert state is not None
@@ -297,8 +288,7 @@ def _again(table: Table, made: VerifiedRecord[Any], state: GovernanceState) -> S
 
 
 @pytest.mark.parametrize("outcome", ["failed", "disputed", "withdrawn"])
-def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(outcome: str) -> None:
-    table = Table()
+def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(table: Table, outcome: str) -> None:
     passed = table.world[NORTH].observe(table.intent.id, "passed")
     said = table.said_of(passed.id, NORTH, outcome)
     found = table.weigh([said], [passed])
@@ -307,8 +297,7 @@ def test_an_observation_that_is_taken_up_strikes_the_one_that_it_names(outcome: 
     assert table.weigh([table.said_of(passed.id, SOUTH, outcome)], [passed]) == AdverseEffects()
 
 
-def test_several_reports_are_all_told() -> None:
-    table = Table()
+def test_several_reports_are_all_told(table: Table) -> None:
     reports = [table.said_of(table.intent.id, INSTITUTE, outcome) for outcome in ("failed", "disputed")]
     found = table.weigh(reports)
     assert {f.cause.code for f in found.against[table.intent.id]} == {
@@ -318,16 +307,14 @@ def test_several_reports_are_all_told() -> None:
     assert found.ids == tuple(sorted(report.id for report in reports))
 
 
-def test_adverse_record_without_an_outcome_does_nothing() -> None:
-    table = Table()
+def test_adverse_record_without_an_outcome_does_nothing(table: Table) -> None:
     body = Misbehaviour(salt=NO_SALT, rule="two_of_something", records=(b"one", b"two"))
     record = table.institute.node.write("misbehaviour", body, START, subject=(table.intent.id,))
     assert table.weigh([record]) == AdverseEffects()
 
 
-def test_adverse_record_that_is_relied_on_acts_and_is_not_named() -> None:
+def test_adverse_record_that_is_relied_on_acts_and_is_not_named(table: Table) -> None:
     """Whoever judges again sees it in the ask."""
-    table = Table()
     said = table.said_of(table.intent.id)
     found = table.weigh([], [said])
     assert found.ids == ()
@@ -339,8 +326,7 @@ def test_adverse_record_that_is_relied_on_acts_and_is_not_named() -> None:
 # What falls with what
 
 
-def test_what_hangs_on_a_struck_credential_falls_to_the_last_link() -> None:
-    table = Table()
+def test_what_hangs_on_a_struck_credential_falls_to_the_last_link(table: Table) -> None:
     institute = table.institute
     links = [
         institute.credential(
@@ -356,9 +342,8 @@ def test_what_hangs_on_a_struck_credential_falls_to_the_last_link() -> None:
     assert len(found.ids) == 1
 
 
-def test_what_falls_is_followed_so_many_links_and_no_further() -> None:
+def test_what_falls_is_followed_so_many_links_and_no_further(table: Table) -> None:
     """Whoever judges again follows as many: the number is part of the rule."""
-    table = Table()
     below = CHAIN_MAX + 3
     links = [
         table.institute.credential(
@@ -370,8 +355,7 @@ def test_what_falls_is_followed_so_many_links_and_no_further() -> None:
     assert set(found.struck) == {link.id for link in links[: CHAIN_MAX + 2]}
 
 
-def test_lineage_does_not_fall_with_a_certificate() -> None:
-    table = Table()
+def test_lineage_does_not_fall_with_a_certificate(table: Table) -> None:
     made = table.made()
     certificate = table.institute.certificate
     evidence = table.institute.evidence(table.intent.record)
@@ -379,8 +363,7 @@ def test_lineage_does_not_fall_with_a_certificate() -> None:
     assert found.struck == {certificate.id: "revoked", evidence.id: "revoked"}
 
 
-def test_what_fell_with_its_authority_is_struck_by_no_report() -> None:
-    table = Table()
+def test_what_fell_with_its_authority_is_struck_by_no_report(table: Table) -> None:
     link = table.institute.credential("operator/a")
     approval = table.institute.approve("operator/a", table.intent.record)
     back, withdrawn = (
@@ -396,8 +379,7 @@ def test_what_fell_with_its_authority_is_struck_by_no_report() -> None:
 # What may stand only once
 
 
-def test_rivals_strike_each_other_whether_relied_on_or_held() -> None:
-    table = Table()
+def test_rivals_strike_each_other_whether_relied_on_or_held(table: Table) -> None:
     south = table.world[SOUTH]
     one = south.owner_policy(3, released=("standing", START + YEAR))
     two = south.owner_policy(3, released=("standing", START + YEAR - 1))
@@ -409,8 +391,7 @@ def test_rivals_strike_each_other_whether_relied_on_or_held() -> None:
     assert table.weigh([one], [one]) == AdverseEffects(), "nothing is its own rival"
 
 
-def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse() -> None:
-    table = Table()
+def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse(table: Table) -> None:
     south = table.world[SOUTH]
     old, new = south.owner_policy(3), south.owner_policy(4)
     found = table.weigh([new], [old])
@@ -422,8 +403,7 @@ def test_newer_owner_policy_takes_the_place_of_the_older_and_not_the_reverse() -
     assert table.weigh([of_another], [old]) == AdverseEffects()
 
 
-def test_older_owner_policy_that_was_revoked_stays_revoked() -> None:
-    table = Table()
+def test_older_owner_policy_that_was_revoked_stays_revoked(table: Table) -> None:
     south = table.world[SOUTH]
     old = south.owner_policy(3)
     for number in range(4, 12):
@@ -435,8 +415,7 @@ def test_older_owner_policy_that_was_revoked_stays_revoked() -> None:
         assert set(found.added) == {new.id}
 
 
-def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place() -> None:
-    table = Table()
+def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place(table: Table) -> None:
     south = table.world[SOUTH]
     policy = south.owner_policy(4)
     body = table.verified(south.credential("operator/a")).body
@@ -448,8 +427,7 @@ def test_what_has_the_name_of_an_owner_policy_and_is_none_takes_no_place() -> No
         assert table.weigh([named], [policy]) == AdverseEffects()
 
 
-def test_adverse_records_are_no_rivals() -> None:
-    table = Table()
+def test_adverse_records_are_no_rivals(table: Table) -> None:
     link = table.institute.credential("operator/a")
     twins = [
         table.institute.owner.write(
@@ -466,9 +444,8 @@ def test_adverse_records_are_no_rivals() -> None:
         assert table.weigh(twins, relied).struck == {link.id: "revoked"}
 
 
-def test_only_governance_has_numbers_that_say_what_stands() -> None:
+def test_only_governance_has_numbers_that_say_what_stands(table: Table) -> None:
     """A name that a node gives its starts makes them no rivals."""
-    table = Table()
     start = table.verified(table.institute.holdings.get(table.verified(table.made()).body.start).record)
     twins = [
         table.institute.node.write(
@@ -484,8 +461,7 @@ def test_only_governance_has_numbers_that_say_what_stands() -> None:
     assert table.weigh(twins[1:], twins[:1]) == AdverseEffects()
 
 
-def test_two_of_one_slot_strike_each_other() -> None:
-    table = Table()
+def test_two_of_one_slot_strike_each_other(table: Table) -> None:
     one, two = table.made("one"), table.made("two")
     found = table.weigh([two], [one])
     assert found.struck == {one.id: "slot_twice", two.id: "slot_twice"}
@@ -497,8 +473,7 @@ def test_two_of_one_slot_strike_each_other() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [ADVERSE_PER_VOTE_MAX - 1, ADVERSE_PER_VOTE_MAX, ADVERSE_PER_VOTE_MAX + 3])
-def test_what_a_vote_cannot_name_has_no_effect(count: int) -> None:
-    table = Table()
+def test_what_a_vote_cannot_name_has_no_effect(table: Table, count: int) -> None:
     links = [table.institute.credential(f"operator/{n}") for n in range(count)]
     records = [taken_back(table.institute.owner, link.id) for link in links]
     found = table.weigh(records, links)
@@ -508,8 +483,7 @@ def test_what_a_vote_cannot_name_has_no_effect(count: int) -> None:
     assert set(found.struck) == {record.header.subject[0] for record in records if record.id in named}
 
 
-def test_what_is_relied_on_acts_also_where_a_vote_is_full() -> None:
-    table = Table()
+def test_what_is_relied_on_acts_also_where_a_vote_is_full(table: Table) -> None:
     links = [table.institute.credential(f"operator/{n}") for n in range(ADVERSE_PER_VOTE_MAX)]
     full = [taken_back(table.institute.owner, link.id) for link in links]
     last = max(record.id for record in full)

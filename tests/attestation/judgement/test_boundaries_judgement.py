@@ -35,11 +35,15 @@ from world import INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_bod
 OTHER = sha256(b"another")
 
 
+@pytest.fixture
+def asked() -> Asked:
+    return Asked()
+
+
 # Step 1
 
 
-def test_what_fits_executes() -> None:
-    asked = Asked()
+def test_what_fits_executes(asked: Asked) -> None:
     (judgement,) = asked.judged().classes
     assert judgement.outcome.mode is Mode.EXECUTE
     assert judgement.outcome.causes == ()
@@ -76,9 +80,8 @@ def test_what_fits_executes() -> None:
     ],
 )
 def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
-    of: str, alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]], code: str | None
+    asked: Asked, of: str, alter: Callable[[VerifiedRecord[Any]], VerifiedRecord[Any]], code: str | None
 ) -> None:
-    asked = Asked()
     altered: dict[str, Any] = {of: alter(getattr(asked, of))}
     found = asked.judged(**altered).classes[0].outcome
     if code is None:
@@ -88,8 +91,7 @@ def test_intent_and_ask_fit_each_other_the_epoch_and_the_time(
         assert code in {cause.code for cause in found.causes}
 
 
-def test_an_intent_that_was_taken_back_or_reported_is_refused() -> None:
-    asked = Asked()
+def test_an_intent_that_was_taken_back_or_reported_is_refused(asked: Asked) -> None:
     back = asked.institute.revoke(asked.intent.id)
     assert "intent_revoked" in asked.codes([back])
     said = asked.institute.observe(asked.intent.id, "failed")
@@ -97,8 +99,7 @@ def test_an_intent_that_was_taken_back_or_reported_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("count", "many"), [(ADVERSE_PER_VOTE_MAX - 1, False), (ADVERSE_PER_VOTE_MAX, True)])
-def test_more_against_it_than_a_vote_names_refuses(count: int, *, many: bool) -> None:
-    asked = Asked()
+def test_more_against_it_than_a_vote_names_refuses(asked: Asked, count: int, *, many: bool) -> None:
     junk = [asked.institute.credential(f"operator/{n}") for n in range(count)]
     asked.relied += junk
     body = Revocation(salt=NO_SALT, reason="key_lost")
@@ -110,8 +111,7 @@ def test_more_against_it_than_a_vote_names_refuses(count: int, *, many: bool) ->
 # Step 2
 
 
-def test_a_credential_that_was_never_named_is_missing_and_not_revoked() -> None:
-    asked = Asked()
+def test_a_credential_that_was_never_named_is_missing_and_not_revoked(asked: Asked) -> None:
     asked.relied = []
     assert "credential_missing" in asked.codes()
     assert "credential_revoked" not in asked.codes()
@@ -126,8 +126,7 @@ def test_approvals_are_read_only_beside_a_sound_chain() -> None:
     assert asked.working().approvals == ()
 
 
-def test_the_requester_is_the_credentials_subject_and_of_the_intents_member() -> None:
-    asked = Asked()
+def test_the_requester_is_the_credentials_subject_and_of_the_intents_member(asked: Asked) -> None:
     another = bodied(asked.intent, requester=f"spiffe://{INSTITUTE}/operator/else")
     assert "requester_wrong" in asked.codes(intent=another)
     south = asked.world[SOUTH].credential("automation/lent", kind="automation", assets=(f"{INSTITUTE}/**",))
@@ -278,8 +277,7 @@ def test_the_least_weight_is_reached_or_named(least: int, *, low: bool) -> None:
 
 
 @pytest.mark.parametrize("leasts", [(0, 700_000), (700_000, 0), (650_000, 700_000)])
-def test_of_several_least_weights_the_greatest_is_reached(leasts: tuple[int, ...]) -> None:
-    asked = Asked()
+def test_of_several_least_weights_the_greatest_is_reached(asked: Asked, leasts: tuple[int, ...]) -> None:
     case = asked.case()
     (bundle,) = case.governance.bundles
     bundles = tuple(

@@ -92,9 +92,14 @@ class Made:
         )
 
 
+@pytest.fixture(scope="module")
+def made() -> Made:
+    """A test that changes `records` or adds owner policies makes its own."""
+    return Made()
+
+
 @pytest.mark.slow
-def test_an_actuation_exactly_as_it_was_permitted_is_lineage() -> None:
-    made = Made()
+def test_an_actuation_exactly_as_it_was_permitted_is_lineage(made: Made) -> None:
     assert made.problem() is None
     assert isinstance(
         read_input(made.actuation.id, Certificates(made.records), made.epochs, Edition.SECOND), Input
@@ -103,8 +108,7 @@ def test_an_actuation_exactly_as_it_was_permitted_is_lineage() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lacking", ["actuation", "permit", "intent", "start"])
-def test_a_record_that_is_not_named_is_asked_for(lacking: str) -> None:
-    made = Made()
+def test_a_record_that_is_not_named_is_asked_for(made: Made, lacking: str) -> None:
     record = getattr(made, lacking)
     relied = {i: r for i, r in made.records.items() if i != record.id}
     found = read_input(made.actuation.id, Certificates(relied), made.epochs, Edition.SECOND)
@@ -113,8 +117,7 @@ def test_a_record_that_is_not_named_is_asked_for(lacking: str) -> None:
     assert [need.parameters for need in found.needs] == [{"id": record.id.hex()[:16]}]
 
 
-def test_only_what_was_promoted_is_an_input() -> None:
-    made = Made()
+def test_only_what_was_promoted_is_an_input(made: Made) -> None:
     for wrong in (
         made.permit,
         headed(made.actuation, outcome="staged"),
@@ -126,27 +129,23 @@ def test_only_what_was_promoted_is_an_input() -> None:
         assert found.cause.code == "input_not_promoted"
 
 
-def test_what_is_named_as_permit_or_intent_is_one() -> None:
-    made = Made()
+def test_what_is_named_as_permit_or_intent_is_one(made: Made) -> None:
     assert made.problem(permit=made.intent) == "lineage_wrong"
     assert made.problem(intent=made.permit) == "lineage_wrong"
 
 
-def test_lineage_of_an_epoch_or_a_coalition_that_is_not_known() -> None:
-    made = Made()
+def test_lineage_of_an_epoch_or_a_coalition_that_is_not_known(made: Made) -> None:
     assert made.problem(epochs={}) == "epoch_unknown"
     assert made.problem(actuation=headed(made.actuation, coalition=OTHER)) == "lineage_foreign"
 
 
-def test_lineage_whose_permit_lacks_a_vote() -> None:
-    made = Made()
+def test_lineage_whose_permit_lacks_a_vote(made: Made) -> None:
     assert made.problem(without=made.permit.body.votes[:1]) == "vote_missing"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["permit", "intent", "asset", "partition", "attempt"])
-def test_a_start_of_other_work_carries_nothing(field: str) -> None:
-    made = Made()
+def test_a_start_of_other_work_carries_nothing(made: Made, field: str) -> None:
     other: dict[str, Any] = {
         "permit": OTHER,
         "intent": OTHER,
@@ -157,37 +156,32 @@ def test_a_start_of_other_work_carries_nothing(field: str) -> None:
     assert made.problem(start=bodied(made.start, **{field: other[field]})) == "start_foreign"
 
 
-def test_a_start_is_the_writers_own_and_a_start() -> None:
-    made = Made()
+def test_a_start_is_the_writers_own_and_a_start(made: Made) -> None:
     assert made.problem(start=headed(made.start, member=SOUTH)) == "start_foreign"
     assert made.problem(start=made.permit) == "start_foreign"
     assert made.problem(without=(made.start.id,)) == "start_missing"
 
 
-def test_work_begins_before_the_permits_last_second() -> None:
-    made = Made()
+def test_work_begins_before_the_permits_last_second(made: Made) -> None:
     expires = made.permit.body.expires
     assert made.problem(start=headed(made.start, at=expires - 1)) is None
     assert made.problem(start=headed(made.start, at=expires)) == "permit_expired"
 
 
-def test_attempts_are_as_many_as_the_intent_says() -> None:
-    made = Made()
+def test_attempts_are_as_many_as_the_intent_says(made: Made) -> None:
     most = made.intent.body.attempts_max
     assert made.attempt(most) is None
     assert made.attempt(most + 1) == "attempts_used"
 
 
-def test_somebody_elses_permit_permits_nothing() -> None:
-    made = Made()
+def test_somebody_elses_permit_permits_nothing(made: Made) -> None:
     actuation, start = headed(made.actuation, member=SOUTH), headed(made.start, member=SOUTH)
     assert made.problem(actuation=actuation, start=start) == "not_permitted"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"generation": 2}, {"previous": OTHER}])
-def test_a_slot_that_was_not_asked_for(changes: dict[str, Any]) -> None:
-    made = Made()
+def test_a_slot_that_was_not_asked_for(made: Made, changes: dict[str, Any]) -> None:
     assert made.problem(actuation=bodied(made.actuation, **changes)) == "not_permitted"
 
 
@@ -198,8 +192,7 @@ def content(made: Made, *columns: str) -> VerifiedRecord[Any]:
 
 
 @pytest.mark.slow
-def test_columns_are_those_of_the_claim() -> None:
-    made = Made()
+def test_columns_are_those_of_the_claim(made: Made) -> None:
     assert made.problem(actuation=content(made, "x", "y", "z")) is None
     assert made.problem(actuation=content(made, "z")) is None
     assert made.problem(actuation=content(made)) is None
@@ -225,8 +218,7 @@ def test_a_claim_of_columns_that_the_intent_lacks_allows_those_that_it_has() -> 
     assert made.problem(permit=permit, actuation=content(made, "w")) == "column_not_permitted"
 
 
-def test_inputs_are_those_that_were_asked_for() -> None:
-    made = Made()
+def test_inputs_are_those_that_were_asked_for(made: Made) -> None:
     for inputs in ((), made.inputs[:1], made.inputs):
         assert made.problem(actuation=bodied(made.actuation, inputs=inputs)) is None
     beyond = bodied(made.actuation, inputs=(*made.inputs, OTHER))
@@ -246,21 +238,18 @@ def test_inputs_are_those_that_were_asked_for() -> None:
         {"authority_classes": ()},
     ],
 )
-def test_the_state_is_the_permits_and_not_the_writers(changes: dict[str, Any]) -> None:
-    made = Made()
+def test_the_state_is_the_permits_and_not_the_writers(made: Made, changes: dict[str, Any]) -> None:
     before = made.actuation.header.governance
     assert before is not None
     state = msgspec.structs.replace(before, **changes)
     assert made.problem(actuation=headed(made.actuation, governance=state)) == "governance_state_wrong"
 
 
-def test_the_realm_of_the_record_is_that_of_its_state() -> None:
-    made = Made()
+def test_the_realm_of_the_record_is_that_of_its_state(made: Made) -> None:
     assert made.problem(actuation=headed(made.actuation, realm="preview/x")) == "governance_state_wrong"
 
 
-def test_obligations_become_restrictions_of_what_is_made() -> None:
-    made = Made()
+def test_obligations_become_restrictions_of_what_is_made(made: Made) -> None:
     claim = made.permit.body.claims[0]
     rows, older = Obligation(code="min_group_rows"), Obligation(code="delete_after")
     bound = msgspec.structs.replace(
@@ -291,8 +280,7 @@ def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim
     return permitted.claim if permitted is not None else None
 
 
-def test_a_claim_covers_the_items_of_its_extent_and_no_other() -> None:
-    made = Made()
+def test_a_claim_covers_the_items_of_its_extent_and_no_other(made: Made) -> None:
     first, second = slot_claim(0, (0, 1)), slot_claim(1, (0, 0), (2, 2))
     assert found_claim(made, ASSET, "mon", first, second) is second
     assert found_claim(made, ASSET, "wed", first, second) is second
@@ -301,9 +289,8 @@ def test_a_claim_covers_the_items_of_its_extent_and_no_other() -> None:
     assert found_claim(made, ASSET, "mon", first) is None
 
 
-def test_a_claim_that_names_what_the_intent_lacks_covers_nothing() -> None:
+def test_a_claim_that_names_what_the_intent_lacks_covers_nothing(made: Made) -> None:
     """Neither a class nor an item beyond the last; the others are not looked at."""
-    made = Made()
     whole = slot_claim(1, (0, 2))
     assert found_claim(made, ASSET, "mon", whole) is whole
     assert found_claim(made, ASSET, "mon", slot_claim(1, (0, 3))) is None
@@ -311,9 +298,8 @@ def test_a_claim_that_names_what_the_intent_lacks_covers_nothing() -> None:
     assert found_claim(made, ASSET, "mon", slot_claim(1, (1, 1)), whole) is whole
 
 
-def test_one_of_very_many_that_were_permitted_together_is_found_soon() -> None:
+def test_one_of_very_many_that_were_permitted_together_is_found_soon(made: Made) -> None:
     """Who lists what a partner publishes looks at each."""
-    made = Made()
     items = tuple(Item(1, f"{n:05}") for n in range(ITEMS_MAX))
     whole = slot_claim(0, (0, ITEMS_MAX - 1))
     intent: Intent = msgspec.structs.replace(made.intent.body, classes=(ItemClass(ASSET, items),))
@@ -336,8 +322,7 @@ def flowing(made: Made, **changes: Any) -> Input:
     return Input(made.actuation, msgspec.structs.replace(state, **changes))
 
 
-def test_a_preview_stays_in_its_preview() -> None:
-    made = Made()
+def test_a_preview_stays_in_its_preview(made: Made) -> None:
     production, preview = flowing(made), flowing(made, realm="preview/x")
     assert realm_problem("production", [production]) is None
     assert realm_problem("preview/x", [production, preview]) is None
@@ -368,9 +353,8 @@ def transitions(
     ],
 )
 def test_trust_steps_down_where_every_owner_says_so(
-    tier_to: int, kind: str, by: tuple[str, ...], lacking: set[str]
+    made: Made, tier_to: int, kind: str, by: tuple[str, ...], lacking: set[str]
 ) -> None:
-    made = Made()
     changes: dict[str, Any] = {"tier_to": tier_to} if kind == "trust" else {}
     records = [made.world[name].transition(OUTPUT, kind, **changes) for name in by]
     found = slope_findings(1, OUTPUT, [flowing(made)], transitions(made, *records))
@@ -380,8 +364,7 @@ def test_trust_steps_down_where_every_owner_says_so(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tier", "steps"), [(1, True), (2, False), (3, False)])
-def test_trust_that_stays_or_rises_needs_no_word(tier: int, *, steps: bool) -> None:
-    made = Made()
+def test_trust_that_stays_or_rises_needs_no_word(made: Made, tier: int, *, steps: bool) -> None:
     assert bool(slope_findings(tier, OUTPUT, [flowing(made)], ())) == steps
     both = slope_findings(tier, OUTPUT, [flowing(made, tier=0), flowing(made)], ())
     assert bool(both) == steps
@@ -400,23 +383,22 @@ def test_trust_that_stays_or_rises_needs_no_word(tier: int, *, steps: bool) -> N
         ({"purpose": "survival_study"}, False),
     ],
 )
-def test_a_transition_holds_for_its_time_and_purpose(changes: dict[str, Any], *, holds: bool) -> None:
-    made = Made()
+def test_a_transition_holds_for_its_time_and_purpose(
+    made: Made, changes: dict[str, Any], *, holds: bool
+) -> None:
     record = made.world[SOUTH].transition(OUTPUT, **changes)
     assert bool(transitions(made, record)) == holds
 
 
 @pytest.mark.slow
-def test_a_transition_holds_for_the_outputs_that_it_names() -> None:
-    made = Made()
+def test_a_transition_holds_for_the_outputs_that_it_names(made: Made) -> None:
     record = made.world[SOUTH].transition(OUTPUT)
     assert transitions(made, record)
     assert transitions(made, record, asset=f"{INSTITUTE}/plain/other") == ()
 
 
-def test_a_transition_is_the_organizations_own_word() -> None:
+def test_a_transition_is_the_organizations_own_word(made: Made) -> None:
     """Not a former key's: an epoch that lists another one hears it no more."""
-    made = Made()
     record = made.world[SOUTH].transition(OUTPUT)
     made.north.holdings.admit([record])
     relied = {record.id: made.held(record.id)}
@@ -425,8 +407,7 @@ def test_a_transition_is_the_organizations_own_word() -> None:
     assert transitions_for(OUTPUT, "care", {made.intent.id: made.intent}, others, START) == ()
 
 
-def test_owners_are_inherited_until_they_release() -> None:
-    made = Made()
+def test_owners_are_inherited_until_they_release(made: Made) -> None:
     inputs = [flowing(made), flowing(made, owners=(BOARD,))]
     release = made.world[SOUTH].transition(OUTPUT)
     step = made.world[BOARD].transition(OUTPUT, "trust", tier_to=0)

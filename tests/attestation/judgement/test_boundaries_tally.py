@@ -79,6 +79,8 @@ class Count:
         )
         self.t = t
         self.ask = self.verified(self.north.node.write("ask", body, START, subject=(self.intent.id,)))
+        scope = {"scope": self.epoch.coalition, "epoch": self.epoch.id}
+        self.round = {"salt": NO_SALT, "intent": self.intent.id, "ask": self.ask.id, "t": t, **scope}
 
     def verified(self, record: Any) -> VerifiedRecord[Any]:
         self.north.holdings.admit([record])
@@ -88,12 +90,7 @@ class Count:
 
     def vote(self, member: str, *judgements: ClassJudgement, author: Any = None, **changes: Any) -> Any:
         body = Vote(
-            salt=NO_SALT,
-            intent=self.intent.id,
-            ask=self.ask.id,
-            t=self.t,
-            scope=self.epoch.coalition,
-            epoch=self.epoch.id,
+            **self.round,
             engine=ENGINE,
             expires=self.t + 600,
             judgements=judgements or (ALLOWS,),
@@ -105,20 +102,20 @@ class Count:
     def tally(self, *votes: Any) -> Any:
         return tally(votes, self.ask, self.intent, self.epoch)
 
+    def permitted(self, *votes: Any) -> PermittedByQuorum:
+        result = self.tally(*votes)
+        assert isinstance(result, PermittedByQuorum)
+        return result
+
     def problem(self, vote: Any, **changes: Any) -> str | None:
         found = vote_problem(vote, self.ask.id, self.intent, self.t, changes.get("epoch", self.epoch))
         return found.cause.code if found is not None else None
 
-    def permit(self, *votes: Any, **changes: Any) -> str | None:
+    def permit(self, *votes: Any, coalition: bytes | None = None, **changes: Any) -> str | None:
         """What is wrong with a permit that rests on these votes."""
         claim = Claim(index=0, mode=Mode.EXECUTE, extent=WHOLE, state=STATE)
         body = Permit(
-            salt=NO_SALT,
-            intent=self.intent.id,
-            ask=self.ask.id,
-            t=self.t,
-            scope=self.epoch.coalition,
-            epoch=self.epoch.id,
+            **self.round,
             claims=(claim,),
             votes=tuple(sorted(vote.id for vote in votes)),
             expires=self.t + 600,
@@ -126,25 +123,23 @@ class Count:
         author = changes.pop("author", self.north.node)
         held = changes.pop("held", {vote.id: vote for vote in votes})
         record = self.verified(author.write("permit", msgspec.structs.replace(body, **changes), START))
+        record = headed(record, coalition=coalition) if coalition else record
         found = permit_problem(record, self.intent, held, self.epoch)
         return found.cause.code if found is not None else None
 
     def refusal(self, *votes: Any, **changes: Any) -> str | None:
-        body = Refusal(
-            salt=NO_SALT,
-            intent=self.intent.id,
-            ask=self.ask.id,
-            t=self.t,
-            scope=self.epoch.coalition,
-            epoch=self.epoch.id,
-            votes=tuple(sorted(vote.id for vote in votes)),
-        )
+        body = Refusal(**self.round, votes=tuple(sorted(vote.id for vote in votes)))
         held = changes.pop("held", {vote.id: vote for vote in votes})
         record = self.verified(
             self.north.node.write("refusal", msgspec.structs.replace(body, **changes), START)
         )
         found = refusal_problem(record, self.intent, held, self.epoch)
         return found.cause.code if found is not None else None
+
+
+@pytest.fixture
+def count() -> Count:
+    return Count()
 
 
 # One vote
@@ -167,8 +162,9 @@ OTHER = sha256(b"another")
         ({"judgements": (ALLOWS, ALLOWS)}, "vote_wrong"),
     ],
 )
-def test_a_vote_is_for_one_round_epoch_and_engine(changes: dict[str, Any], code: str | None) -> None:
-    count = Count()
+def test_a_vote_is_for_one_round_epoch_and_engine(
+    count: Count, changes: dict[str, Any], code: str | None
+) -> None:
     vote = count.vote(SOUTH, **changes)
     assert count.problem(vote) == code
     others = [count.vote(name) for name in (NORTH, BOARD)]
@@ -180,18 +176,16 @@ def test_a_vote_is_for_one_round_epoch_and_engine(changes: dict[str, Any], code:
     assert count.refusal(*against) == code
 
 
-def test_a_vote_lasts_at_least_a_second() -> None:
-    count = Count()
-    assert count.problem(count.vote(SOUTH, expires=START + 1)) is None
+def test_a_vote_lasts_from_a_second_to_a_lease(count: Count) -> None:
+    for seconds in (1, LEASE_S):
+        assert count.problem(count.vote(SOUTH, expires=START + seconds)) is None
 
 
-def test_only_a_vote_is_a_vote() -> None:
-    count = Count()
+def test_only_a_vote_is_a_vote(count: Count) -> None:
     assert count.problem(count.intent) == "vote_wrong"
 
 
-def test_a_vote_whose_header_is_of_another_coalition() -> None:
-    count = Count()
+def test_a_vote_whose_header_is_of_another_coalition(count: Count) -> None:
     vote = count.vote(SOUTH)
     moved = headed(vote, coalition=OTHER)
     assert count.problem(moved) == "vote_of_another_epoch"
@@ -203,8 +197,7 @@ def test_an_epoch_decides_from_its_first_second(t: int, code: str | None) -> Non
     assert count.problem(count.vote(SOUTH)) == code
 
 
-def test_a_vote_counts_under_the_keys_that_the_epoch_lists() -> None:
-    count = Count()
+def test_a_vote_counts_under_the_keys_that_the_epoch_lists(count: Count) -> None:
     vote = count.vote(SOUTH)
     members = dict(count.epoch.members)
     left = replace(count.epoch, members=MappingProxyType({m: b for m, b in members.items() if m != SOUTH}))
@@ -223,8 +216,9 @@ def test_a_vote_counts_under_the_keys_that_the_epoch_lists() -> None:
         ({"not_after": START}, "vote_key_not_in_force"),
     ],
 )
-def test_a_vote_counts_while_its_key_is_in_force(times: dict[str, int], code: str | None) -> None:
-    count = Count()
+def test_a_vote_counts_while_its_key_is_in_force(
+    count: Count, times: dict[str, int], code: str | None
+) -> None:
     south = count.world[SOUTH]
     certificate = south.certify("n2", **times)
     count.verified(certificate)
@@ -234,32 +228,28 @@ def test_a_vote_counts_while_its_key_is_in_force(times: dict[str, int], code: st
 # Several votes
 
 
-def test_of_one_members_votes_the_one_with_the_smallest_id_counts() -> None:
-    count = Count()
+def test_of_one_members_votes_the_one_with_the_smallest_id_counts(count: Count) -> None:
     votes = [count.vote(SOUTH, expires=START + 100 + n) for n in range(5)]
     first = min(votes, key=lambda v: v.id)
     for order in (votes, votes[::-1]):
         assert countable(order, count.ask, count.intent, count.epoch) == (first,)
 
 
-def test_a_vote_that_does_not_count_hides_none_that_does() -> None:
-    count = Count()
+def test_a_vote_that_does_not_count_hides_none_that_does(count: Count) -> None:
     wrong = [count.vote(SOUTH, ask=sha256(b"%d" % n)) for n in range(5)]
     right = count.vote(SOUTH)
     assert countable([*wrong, right], count.ask, count.intent, count.epoch) == (right,)
     assert count.tally(*wrong).votes == ()
 
 
-def test_votes_that_count_are_in_the_order_of_their_members() -> None:
-    count = Count()
+def test_votes_that_count_are_in_the_order_of_their_members(count: Count) -> None:
     votes = [count.vote(name) for name in FOUR]
     found = countable(votes, count.ask, count.intent, count.epoch)
     assert [vote.member for vote in found] == sorted(FOUR)
 
 
-def test_two_votes_of_one_member_are_no_two_voters() -> None:
+def test_two_votes_of_one_member_are_no_two_voters(count: Count) -> None:
     """Neither under one key, nor under the keys of two of its nodes."""
-    count = Count()
     south = count.world[SOUTH]
     certificate = south.certify("n2")
     count.verified(certificate)
@@ -274,8 +264,7 @@ def test_two_votes_of_one_member_are_no_two_voters() -> None:
     assert count.refusal(count.vote(NORTH, REFUSES), *nodes) == "no_quorum"
 
 
-def test_one_key_under_two_names_is_one_voter() -> None:
-    count = Count()
+def test_one_key_under_two_names_is_one_voter(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     shared = headed(votes[2], key=votes[1].header.key)
     given = [*votes[:2], shared]
@@ -290,8 +279,7 @@ def test_one_key_under_two_names_is_one_voter() -> None:
 # What is decided
 
 
-def test_a_quorum_refuses_and_its_causes_are_told() -> None:
-    count = Count()
+def test_a_quorum_refuses_and_its_causes_are_told(count: Count) -> None:
     votes = [count.vote(name, REFUSES) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes, count.vote(INSTITUTE, ALLOWS))
     assert isinstance(found, RefusedByQuorum)
@@ -303,14 +291,12 @@ def test_a_quorum_refuses_and_its_causes_are_told() -> None:
 def test_who_refuses_one_class_refuses_not_all() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, REFUSES, ALLOWS) for name in (NORTH, SOUTH, BOARD)]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert [claim.index for claim in found.claims] == [1]
     assert count.refusal(*votes) == "claim_unsupported"
 
 
-def test_who_defers_does_not_refuse() -> None:
-    count = Count()
+def test_who_defers_does_not_refuse(count: Count) -> None:
     votes = [count.vote(name, DEFERS) for name in (NORTH, SOUTH, BOARD)]
     found = count.tally(*votes)
     assert isinstance(found, Undecided)
@@ -319,8 +305,7 @@ def test_who_defers_does_not_refuse() -> None:
     assert count.refusal(*votes) == "claim_unsupported"
 
 
-def test_fewer_than_a_quorum_is_held_and_says_how_many() -> None:
-    count = Count()
+def test_fewer_than_a_quorum_is_held_and_says_how_many(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH)]
     found = count.tally(*votes)
     assert isinstance(found, Undecided)
@@ -331,23 +316,19 @@ def test_fewer_than_a_quorum_is_held_and_says_how_many() -> None:
     assert "no_quorum" not in {cause.code for cause in count.tally(*split).causes}
 
 
-def test_the_claim_of_agreeing_votes_is_carried_by_owners_and_the_first_names() -> None:
-    count = Count()
+def test_the_claim_of_agreeing_votes_is_carried_by_owners_and_the_first_names(count: Count) -> None:
     votes = [count.vote(name, says(live=(SOUTH,))) for name in FOUR]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert {vote.member for vote in found.votes} == {SOUTH, *sorted(set(FOUR) - {SOUTH})[:2]}
     assert found.claims[0].live == (SOUTH,)
     assert [vote.id for vote in found.votes] == sorted(vote.id for vote in found.votes)
 
 
-def test_as_many_votes_carry_a_claim_as_there_are_live_owners() -> None:
+def test_as_many_votes_carry_a_claim_as_there_are_live_owners(count: Count) -> None:
     """Live owners beyond a quorum are all among the voters; those that are silent make it no claim."""
-    count = Count()
     everybody = tuple(sorted(FOUR))
     votes = [count.vote(name, says(live=everybody)) for name in FOUR]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert len(found.votes) == 4
     silent = count.tally(*votes[:3])
     assert isinstance(silent, Undecided)
@@ -359,23 +340,19 @@ def test_as_many_votes_carry_a_claim_as_there_are_live_owners() -> None:
 def test_an_owner_of_any_class_is_among_the_voters() -> None:
     count = Count(classes=2)
     votes = [count.vote(name, ALLOWS, says(live=(SOUTH,))) for name in FOUR]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert SOUTH in {vote.member for vote in found.votes}
     assert [claim.index for claim in found.claims] == [0, 1]
 
 
-def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports() -> None:
+def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports(count: Count) -> None:
     """Three of four that allow all carry it; the fourth, that allows less, is left out."""
-    count = Count()
     less = count.vote(BOARD, says(Mode.RESTRICT, ((0, 1),)))
     allowing = [count.vote(name) for name in (NORTH, SOUTH, INSTITUTE)]
-    found = count.tally(less, *allowing)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(less, *allowing)
     assert found.claims[0].mode is Mode.EXECUTE
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
-    narrow = count.tally(less, *allowing[:2])
-    assert isinstance(narrow, PermittedByQuorum)
+    narrow = count.permitted(less, *allowing[:2])
     assert (narrow.claims[0].mode, narrow.claims[0].extent.columns) == (Mode.RESTRICT, ((0, 1),))
 
 
@@ -391,11 +368,11 @@ def test_the_claim_of_votes_that_differ_is_the_most_that_a_quorum_supports() -> 
     ],
     ids=["columns", "obligation", "refuses", "defers"],
 )
-def test_one_that_allows_less_does_not_lessen_what_the_others_allow(odd: str, worse: ClassJudgement) -> None:
-    count = Count()
+def test_one_that_allows_less_does_not_lessen_what_the_others_allow(
+    count: Count, odd: str, worse: ClassJudgement
+) -> None:
     votes = [count.vote(name, worse if name == odd else ALLOWS) for name in FOUR]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert (found.claims[0].mode, found.claims[0].extent, found.claims[0].obligations) == (
         Mode.EXECUTE,
         WHOLE,
@@ -403,60 +380,50 @@ def test_one_that_allows_less_does_not_lessen_what_the_others_allow(odd: str, wo
     )
 
 
-def test_more_columns_before_fewer_obligations() -> None:
-    count = Count()
+def test_more_columns_before_fewer_obligations(count: Count) -> None:
     wide = says(Mode.RESTRICT, ((0, 3),), ROWS)
     narrow = says(Mode.RESTRICT, ((0, 1),))
-    found = count.tally(
+    found = count.permitted(
         count.vote(NORTH, wide), count.vote(SOUTH, wide), count.vote(BOARD, narrow), count.vote(INSTITUTE)
     )
-    assert isinstance(found, PermittedByQuorum)
     assert {vote.member for vote in found.votes} == {NORTH, SOUTH, INSTITUTE}
 
 
-def test_where_a_quorum_needs_all_votes_all_are_tried() -> None:
+def test_where_a_quorum_needs_all_votes_all_are_tried(count: Count) -> None:
     """The set of all votes is one of the sets: an owner in it may be live for some voter only."""
-    count = Count()
     votes = [count.vote(name, says(live=(FOUR[(n + 1) % 4],))) for n, name in enumerate(FOUR)]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert len(found.votes) == 4
     assert found.claims[0].live == tuple(sorted(FOUR))
 
 
-def test_votes_that_differ_in_the_state_carry_no_claim_together() -> None:
-    count = Count()
+def test_votes_that_differ_in_the_state_carry_no_claim_together(count: Count) -> None:
     milder = msgspec.structs.replace(STATE, owners=(BOARD,))
     votes = [count.vote(NORTH), count.vote(SOUTH), count.vote(BOARD, says(state=milder))]
     assert isinstance(count.tally(*votes), Undecided)
     assert count.permit(*votes) == "claim_unsupported"
 
 
-def test_a_claim_ends_with_its_first_vote() -> None:
-    count = Count()
+def test_a_claim_ends_with_its_first_vote(count: Count) -> None:
     votes = [count.vote(name, expires=START + 600 - n) for n, name in enumerate((NORTH, SOUTH, BOARD))]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert found.expires == START + 598
     assert count.permit(*votes, expires=START + 598) is None
     assert count.permit(*votes, expires=START + 599) == "permit_wrong"
 
 
-def test_of_equal_claims_the_smallest_certificate_is_kept() -> None:
+def test_of_equal_claims_the_smallest_certificate_is_kept(count: Count) -> None:
     """What voters weighed differently makes no other claim."""
-    count = Count()
     judgements = [msgspec.structs.replace(ALLOWS, weight=400_000 + n) for n in range(4)]
     votes = [count.vote(name, judgement) for name, judgement in zip(sorted(FOUR), judgements, strict=True)]
-    found = count.tally(*votes)
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*votes)
     assert {vote.id for vote in found.votes} == {vote.id for vote in votes[:3]}
 
 
 def test_owners_that_are_no_voters_make_a_certificate_no_larger() -> None:
     count = Count(classes=2)
     gone = says(live=(BOARD, NORTH, SOUTH, "gone.example"))
-    found = count.tally(*(count.vote(name, ALLOWS, gone) for name in FOUR))
-    assert isinstance(found, PermittedByQuorum)
+    found = count.permitted(*(count.vote(name, ALLOWS, gone) for name in FOUR))
     assert [claim.index for claim in found.claims] == [0]
     assert {vote.member for vote in found.votes} == {BOARD, NORTH, SOUTH}
 
@@ -500,39 +467,20 @@ def claim(index: int = 0, mode: Mode = Mode.EXECUTE, extent: Extent = WHOLE, **f
         ({"claims": (claim(state=msgspec.structs.replace(STATE, tier=1)),)}, "claim_unsupported"),
     ],
 )
-def test_a_permit_says_what_its_votes_say(changes: dict[str, Any], code: str | None) -> None:
-    count = Count()
+def test_a_permit_says_what_its_votes_say(count: Count, changes: dict[str, Any], code: str | None) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     assert count.permit(*votes, **changes) == code
 
 
-def test_a_permit_is_its_requesters() -> None:
-    count = Count()
+def test_a_permit_is_its_requesters(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
     assert count.permit(*votes, author=count.world[SOUTH].node) == "permit_foreign"
 
 
-def test_a_permit_whose_header_is_of_another_coalition() -> None:
-    count = Count()
+def test_a_permit_whose_header_is_of_another_coalition(count: Count) -> None:
     votes = [count.vote(name) for name in (NORTH, SOUTH, BOARD)]
-    body = Permit(
-        salt=NO_SALT,
-        intent=count.intent.id,
-        ask=count.ask.id,
-        t=START,
-        scope=count.epoch.coalition,
-        epoch=count.epoch.id,
-        claims=(claim(),),
-        votes=tuple(sorted(vote.id for vote in votes)),
-        expires=START + 600,
-    )
-    record = count.verified(count.north.node.write("permit", body, START))
-    held = {vote.id: vote for vote in votes}
-    assert permit_problem(record, count.intent, held, count.epoch) is None
-    moved = headed(record, coalition=OTHER)
-    found = permit_problem(moved, count.intent, held, count.epoch)
-    assert found is not None
-    assert found.cause.code == "permit_of_another_epoch"
+    assert count.permit(*votes) is None
+    assert count.permit(*votes, coalition=OTHER) == "permit_of_another_epoch"
 
 
 def test_each_vote_supports_each_claim() -> None:
@@ -546,8 +494,7 @@ def test_each_vote_supports_each_claim() -> None:
     assert count.permit(*votes, whole, claims=(claim(1), claim(0))) == "permit_wrong"
 
 
-def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim() -> None:
-    count = Count()
+def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim(count: Count) -> None:
     votes = [count.vote(NORTH), count.vote(SOUTH)]
     obliging = count.vote(BOARD, says(Mode.RESTRICT, ((0, 3),), ROWS))
     assert count.permit(*votes, obliging, claims=(claim(mode=Mode.RESTRICT),)) == "claim_unsupported"
@@ -559,14 +506,12 @@ def test_an_obligation_or_an_owner_of_one_vote_is_in_the_claim() -> None:
 
 
 @pytest.mark.parametrize(("voters", "code"), [(2, "no_quorum"), (3, None), (4, None)])
-def test_a_certificate_has_a_quorum(voters: int, code: str | None) -> None:
-    count = Count()
+def test_a_certificate_has_a_quorum(count: Count, voters: int, code: str | None) -> None:
     assert count.permit(*(count.vote(name) for name in FOUR[:voters])) == code
     assert count.refusal(*(count.vote(name, REFUSES) for name in FOUR[:voters])) == code
 
 
-def test_a_vote_that_is_not_at_hand_is_missing() -> None:
-    count = Count()
+def test_a_vote_that_is_not_at_hand_is_missing(count: Count) -> None:
     votes = [count.vote(name) for name in FOUR]
     held = {vote.id: vote for vote in votes[:3]}
     assert count.permit(*votes, held=held) == "vote_missing"
@@ -575,8 +520,7 @@ def test_a_vote_that_is_not_at_hand_is_missing() -> None:
 
 
 @pytest.mark.parametrize("field", ["intent", "scope", "epoch"])
-def test_a_refusal_is_of_one_intent_scope_and_epoch(field: str) -> None:
-    count = Count()
+def test_a_refusal_is_of_one_intent_scope_and_epoch(count: Count, field: str) -> None:
     votes = [count.vote(name, REFUSES) for name in (NORTH, SOUTH, BOARD)]
     assert count.refusal(*votes) is None
     assert count.refusal(*votes, **{field: OTHER}) == "refusal_foreign"

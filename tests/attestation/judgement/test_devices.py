@@ -77,10 +77,7 @@ def appraised(
     evidence = attested(asked.institute, asked.intent.id, quote, answered, **given)
     values = [recognising(world[holdings.epoch.body.publishers[0]])]
     values += [recognising(world[by], **evidence.machines | (machines or {}))] if quote else []
-    relied = {record.id: asked.verified(record) for record in (*evidence.records(), *values)}
-    found, problem = appraise(asked.intent, relied, holdings.epoch, START, holdings.edition)
-    assert problem is None
-    return found
+    return result_of(asked, *evidence.records(), *values, edition=holdings.edition)
 
 
 def decided_by(result: EvidenceResult) -> tuple[int, str]:

@@ -19,7 +19,7 @@ from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, Need
 from comity.protocol.limits import LIFT_SEARCH_MAX
 from comity.protocol.writing.envelope import SignedRecord
-from world import INSTITUTE, NORTH, START, World, policy_body
+from world import INSTITUTE, NORTH, RULES, START, World, policy_body
 
 BASE = """
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -81,9 +81,9 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
     return build_case(governance, holdings, filed, ask, relied.all())
 
 
-def explained(rules: str, *assets: str, world: World | None = None, **changes: Any) -> Explanation:
-    world = world or World(policy=policy_body(rules))
-    return explain(case_of(world, world[INSTITUTE].intent(*assets, **changes)))
+def explained(rules: str, *assets: str) -> Explanation:
+    world = World(policy=policy_body(rules))
+    return explain(case_of(world, world[INSTITUTE].intent(*assets)))
 
 
 def codes(explanation: Explanation) -> list[set[str]]:
@@ -136,15 +136,13 @@ def test_weight_and_ticket_are_supposed() -> None:
 
 
 def test_all_deferred_classes_are_lifted_or_it_is_no_lift() -> None:
-    world = World()
-    explanation = explain(case_of(world, world[INSTITUTE].intent("pooled", "guarded", "plain/a")))
+    explanation = explained(RULES, "pooled", "guarded", "plain/a")
     assert modes(explanation).count(Mode.DEFER) == 2
     assert codes(explanation) == [{"approval:data-protection-officer", "tier:1"}]
 
 
 def test_a_refused_class_does_not_hinder_the_lift_of_another() -> None:
-    world = World()
-    explanation = explain(case_of(world, world[INSTITUTE].intent("pooled", "forbidden/x")))
+    explanation = explained(RULES, "pooled", "forbidden/x")
     assert sorted(modes(explanation)) == [Mode.DEFER, Mode.REFUSE]
     assert codes(explanation) == [{"approval:data-protection-officer"}]
 

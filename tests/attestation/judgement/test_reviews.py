@@ -64,6 +64,11 @@ class Story:
         return who
 
 
+@pytest.fixture
+def story() -> Story:
+    return Story()
+
+
 @pytest.mark.mostly_slow(14)
 @pytest.mark.parametrize(
     ("said", "mode"),
@@ -84,16 +89,14 @@ class Story:
         ([("person/elsewhere", REVIEWED)], "defer"),
     ],
 )
-def test_code_of_an_agent_needs_the_review_of_another_person(said, mode):
-    story = Story()
+def test_code_of_an_agent_needs_the_review_of_another_person(story, said, mode):
     for who, claim in said:
         story.say(who, claim)
     assert story.mode() == mode
 
 
 @pytest.mark.slow
-def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
-    story = Story()
+def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends(story):
     story.say(REVIEWER, REVIEWED, not_after=START)
     story.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
     assert story.mode() == "defer"
@@ -105,8 +108,7 @@ def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
 
 
 @pytest.mark.slow
-def test_the_word_of_the_intent_counts_for_nothing():
-    story = Story()
+def test_the_word_of_the_intent_counts_for_nothing(story):
     named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
     code = CodeReference(SOURCE, authors=named, reviewers=named)
     assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
@@ -115,8 +117,7 @@ def test_the_word_of_the_intent_counts_for_nothing():
 
 
 @pytest.mark.slow
-def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
-    story = Story()
+def test_a_withdrawal_counts_although_the_requester_does_not_hold_it(story):
     review = story.say(REVIEWER, REVIEWED)
     story.world.tell(review)
     withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
@@ -127,8 +128,7 @@ def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
     assert story.mode() == "execute"
 
 
-def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author():
-    story = Story()
+def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author(story):
     story.say(REVIEWER, REVIEWED)
     ticket = story.writer.ticket(REVIEWER, ["**"])
     intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
@@ -140,15 +140,13 @@ def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author():
     assert story.mode() == "defer"
 
 
-def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code():
-    story = Story()
+def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code(story):
     story.say(story.partner(NORTH), AUTHORED, member=NORTH)
     assert story.mode() == "defer"
 
 
 @pytest.mark.slow
-def test_each_owner_reviews_the_code_that_reads_its_data():
-    story = Story()
+def test_each_owner_reviews_the_code_that_reads_its_data(story):
     inputs = tuple(sorted(released(story.world, name).id for name in (NORTH, SOUTH)))
     for name in (NORTH, SOUTH):
         share(story.world, name, INSTITUTE)
@@ -158,8 +156,7 @@ def test_each_owner_reviews_the_code_that_reads_its_data():
     assert story.mode(story.intent("shared", inputs)) == "execute"
 
 
-def test_policy_decides_whether_the_word_of_ci_counts():
-    story = Story()
+def test_policy_decides_whether_the_word_of_ci_counts(story):
     story.world.tell(story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH))
     story.say("agent/bot", REVIEWED)
     assert story.mode(story.intent("merged")) == "defer"
@@ -168,8 +165,7 @@ def test_policy_decides_whether_the_word_of_ci_counts():
 
 
 @pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
-def test_from_tier_one_on_the_evidence_has_the_reviewed_code(measured, mode):
-    story = Story()
+def test_from_tier_one_on_the_evidence_has_the_reviewed_code(story, measured, mode):
     story.say(REVIEWER, REVIEWED)
     intent = story.intent()
     evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))

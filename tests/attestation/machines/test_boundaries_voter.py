@@ -42,6 +42,10 @@ class Door:
     def effects(self, ask: SignedRecord, now: int = START, *attached: SignedRecord) -> tuple[Any, ...]:
         return self.south.voter.handle(now, AskArrived(ask, attached or (self.intent,)))
 
+    def decline(self, ask: SignedRecord, now: int = START) -> Decline:
+        (decline,) = [effect for effect in self.effects(ask, now) if isinstance(effect, Decline)]
+        return decline
+
     def answer(self, ask: SignedRecord, now: int = START) -> str:
         """The code of a decline, or `vote`."""
         effects = self.effects(ask, now)
@@ -57,6 +61,11 @@ class Door:
         return "vote"
 
 
+@pytest.fixture
+def door() -> Door:
+    return Door()
+
+
 @pytest.mark.parametrize(
     ("now", "said"),
     [
@@ -66,26 +75,22 @@ class Door:
         (START - ASK_AHEAD_S - 1, "clock"),
     ],
 )
-def test_t_lies_around_the_voters_clock_to_the_second(now: int, said: str) -> None:
-    door = Door()
+def test_t_lies_around_the_voters_clock_to_the_second(door: Door, now: int, said: str) -> None:
     assert door.answer(door.ask(), now) == said
 
 
-def test_a_decline_says_how_far_t_is_from_the_clock() -> None:
-    door = Door()
-    (said,) = [e for e in door.effects(door.ask(), START + 40) if isinstance(e, Decline)]
-    assert said.detail == "t is -40 s from this clock"
+def test_a_decline_says_how_far_t_is_from_the_clock(door: Door) -> None:
+    decline = door.decline(door.ask(), START + 40)
+    assert decline.detail == "t is -40 s from this clock"
 
 
 @pytest.mark.parametrize(("after", "said"), [(START_MARGIN_S, "starting"), (START_MARGIN_S + 1, "vote")])
-def test_no_vote_on_a_t_from_before_the_process_began(after: int, said: str) -> None:
-    door = Door()
+def test_no_vote_on_a_t_from_before_the_process_began(door: Door, after: int, said: str) -> None:
     door.south.voter = Voter(door.south.node, door.south.holdings, START - after)
     assert door.answer(door.ask()) == said
 
 
-def test_one_round_has_one_ask_and_one_answer() -> None:
-    door = Door()
+def test_one_round_has_one_ask_and_one_answer(door: Door) -> None:
     ask = door.ask()
     assert door.answer(ask) == "vote"
     (first,) = [e for e in door.effects(ask) if isinstance(e, SendVote)]
@@ -95,8 +100,7 @@ def test_one_round_has_one_ask_and_one_answer() -> None:
     assert door.answer(door.ask(START + 1)) == "vote"
 
 
-def test_what_is_new_is_stored_before_the_vote() -> None:
-    door = Door()
+def test_what_is_new_is_stored_before_the_vote(door: Door) -> None:
     ask = door.ask()
     effects = door.effects(ask)
     assert isinstance(effects[0], StoreRecords)
@@ -104,29 +108,25 @@ def test_what_is_new_is_stored_before_the_vote() -> None:
     assert not any(isinstance(effect, StoreRecords) for effect in door.effects(ask))
 
 
-def test_what_is_no_ask_is_unreadable() -> None:
-    door = Door()
+def test_what_is_no_ask_is_unreadable(door: Door) -> None:
     assert door.answer(door.intent) == "ask_unreadable"
 
 
-def test_an_ask_under_a_key_that_nobody_vouches_for_yet_names_who_could() -> None:
-    door = Door()
+def test_an_ask_under_a_key_that_nobody_vouches_for_yet_names_who_could(door: Door) -> None:
     certificate = door.north.certify("n2")
     ask = door.ask(author=door.north.node_author("n2", certificate))
-    (said,) = [e for e in door.effects(ask) if isinstance(e, Decline)]
-    assert (said.code, said.missing) == ("records_missing", (certificate.id,))
+    decline = door.decline(ask)
+    assert (decline.code, decline.missing) == ("records_missing", (certificate.id,))
     answered = door.effects(ask, START, certificate, door.intent)
     assert any(isinstance(effect, SendVote) for effect in answered)
 
 
-def test_an_ask_whose_signature_is_wrong_is_unreadable() -> None:
-    door = Door()
+def test_an_ask_whose_signature_is_wrong_is_unreadable(door: Door) -> None:
     mine = Author(NORTH, door.south.node.signer, bytes(32), door.north.certificate.id, door.world.genesis.id)
     assert door.answer(door.ask(author=mine)) == "ask_unreadable"
 
 
-def test_without_taxonomy_or_policies_there_is_no_vote() -> None:
-    door = Door()
+def test_without_taxonomy_or_policies_there_is_no_vote(door: Door) -> None:
     for lacking in ("taxonomy", "policy"):
         holdings = Holdings(ENGINES)
         holdings.adopt(door.world.genesis)
@@ -135,8 +135,7 @@ def test_without_taxonomy_or_policies_there_is_no_vote() -> None:
         assert door.answer(door.ask()) == "governance_missing"
 
 
-def test_the_ask_names_the_epoch_in_force_for_its_scope() -> None:
-    door = Door()
+def test_the_ask_names_the_epoch_in_force_for_its_scope(door: Door) -> None:
     genesis = door.world.genesis.id
     right = ScopeEpoch(scope=genesis, epoch=genesis)
     assert door.answer(door.ask(epochs=(ScopeEpoch(scope=genesis, epoch=OTHER),))) == "epoch_other"
@@ -152,28 +151,21 @@ def test_the_ask_names_the_epoch_in_force_for_its_scope() -> None:
     assert (outcome.mode, {cause.code for cause in outcome.causes}) == (Mode.REFUSE, {"scope_wrong"})
 
 
-def test_what_is_not_held_is_named_within_a_bound() -> None:
-    door = Door()
-    (said,) = [
-        e
-        for e in door.effects(door.ask(relied=tuple(sorted((OTHER, door.credential.id)))))
-        if isinstance(e, Decline)
-    ]
-    assert (said.code, said.missing) == ("records_missing", (OTHER,))
+def test_what_is_not_held_is_named_within_a_bound(door: Door) -> None:
+    decline = door.decline(door.ask(relied=tuple(sorted((OTHER, door.credential.id)))))
+    assert (decline.code, decline.missing) == ("records_missing", (OTHER,))
     many = tuple(sorted(sha256(b"%d" % n) for n in range(FETCH_IDS_MAX)))
-    (said,) = [e for e in door.effects(door.ask(intent=OTHER, relied=many)) if isinstance(e, Decline)]
-    assert len(said.missing) == FETCH_IDS_MAX
-    assert said.missing[0] == OTHER
+    decline = door.decline(door.ask(intent=OTHER, relied=many))
+    assert len(decline.missing) == FETCH_IDS_MAX
+    assert decline.missing[0] == OTHER
 
 
-def test_an_intent_is_an_intent() -> None:
-    door = Door()
+def test_an_intent_is_an_intent(door: Door) -> None:
     assert door.answer(door.ask(intent=door.credential.id)) == "ask_unreadable"
 
 
-def test_a_fault_of_the_judgement_is_no_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
-    door = Door()
     fault = Fault("policy_fault", "policy_rule_error")
     monkeypatch.setattr("comity.attestation.machines.voter.judge", lambda case: fault)
     assert door.answer(door.ask()) == "policy_fault"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import permutations
 from typing import Any
@@ -24,7 +25,7 @@ from stories import permit_of
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World
 
 
-class Said:
+class Story:
     """An intent of the institute that was decided, and a hand that says things twice."""
 
     def __init__(self) -> None:
@@ -61,10 +62,11 @@ class Said:
         return self.world[NORTH].node.write("misbehaviour", body, START, subject=subject)
 
 
-def holdings_of(world: World) -> Holdings:
+def holdings_of(world: World, records: Sequence[SignedRecord] = ()) -> Holdings:
     holdings = Holdings(ENGINES)
     holdings.adopt(world.genesis)
     holdings.admit(world.common)
+    holdings.admit(records)
     return holdings
 
 
@@ -74,14 +76,18 @@ def reason_of(world: World, record: SignedRecord) -> str:
     return problem.reason
 
 
-def test_two_votes_two_asks_and_two_actuations_contradict_each_other() -> None:
-    said = Said()
+@pytest.fixture
+def story() -> Story:
+    return Story()
+
+
+def test_two_votes_two_asks_and_two_actuations_contradict_each_other(story: Story) -> None:
     twins = [
-        (said.vote, said.held(said.another_vote())),
-        (said.tracked.ask, said.held(said.another_ask())),
+        (story.vote, story.held(story.another_vote())),
+        (story.tracked.ask, story.held(story.another_ask())),
         tuple(
-            said.held(
-                said.institute.actuate(permit_of(said.world, said.institute.intent("plain/b", run=run)))
+            story.held(
+                story.institute.actuate(permit_of(story.world, story.institute.intent("plain/b", run=run)))
             )
             for run in ("one", "two")
         ),
@@ -95,178 +101,165 @@ def test_two_votes_two_asks_and_two_actuations_contradict_each_other() -> None:
         assert body.rule == rule
         assert proof_of(other, one) == body
         assert accused_by(body) == {one.member}
-        proof = said.world[NORTH].node.write("misbehaviour", body, START, subject=(one.id, other.id))
-        assert [r.id for r in holdings_of(said.world).admit([proof]).admitted] == [proof.id]
-    assert proof_of(said.vote, said.tracked.ask) is None
+        proof = story.world[NORTH].node.write("misbehaviour", body, START, subject=(one.id, other.id))
+        assert [r.id for r in holdings_of(story.world).admit([proof]).admitted] == [proof.id]
+    assert proof_of(story.vote, story.tracked.ask) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["t", "intent", "scope", "key", "member", "kind"])
-def test_what_may_be_said_beside_each_other(name: str) -> None:
+def test_what_may_be_said_beside_each_other(story: Story, name: str) -> None:
     """Another time, intent or scope, another key, another member: each votes for itself."""
-    said = Said()
     other_values = {"t": START + 1, "intent": sha256(b"other"), "scope": sha256(b"another scope")}
     changes: dict[str, Any] = {key: value for key, value in other_values.items() if key == name}
     by = None
     if name == "key":
-        south = said.world[SOUTH]
+        south = story.world[SOUTH]
         certificate = south.certify("n2")
-        said.world.tell(certificate)
+        story.world.tell(certificate)
         by = south.node_author("n2", certificate)
     elif name == "member":
-        by = said.world[NORTH].node
-    other = said.another_ask() if name == "kind" else said.another_vote(by, **changes)
-    assert not contradict(said.vote, said.held(other))
+        by = story.world[NORTH].node
+    other = story.another_ask() if name == "kind" else story.another_vote(by, **changes)
+    assert not contradict(story.vote, story.held(other))
     if name not in ("key", "kind"):
-        assert reason_of(said.world, said.proof(said.vote.record, other)) == "proof_wrong"
+        assert reason_of(story.world, story.proof(story.vote.record, other)) == "proof_wrong"
 
 
-def test_a_proof_that_shows_nothing_is_none() -> None:
-    said = Said()
-    one, other = said.vote.record, said.another_vote()
+def test_a_proof_that_shows_nothing_is_none(story: Story) -> None:
+    one, other = story.vote.record, story.another_vote()
     broken = assemble(other.header_bytes, other.body_bytes, (replace(other.signatures[0], value=bytes(64)),))
     foreign = Author(
-        SOUTH, said.world[SOUTH].node.signer, bytes(32), said.world[SOUTH].certificate.id, sha256(b"x")
+        SOUTH, story.world[SOUTH].node.signer, bytes(32), story.world[SOUTH].certificate.id, sha256(b"x")
     )
     wrong = {
-        "the same twice": said.proof(one, one, records=(one.encoded(), one.encoded()), subject=(one.id,)),
-        "another rule": said.proof(one, other, rule="two_asks"),
-        "no records": said.proof(one, other, records=(b"one", b"two")),
-        "a broken signature": said.proof(one, broken),
-        "without its body": said.proof(one, assemble(other.header_bytes, None, other.signatures)),
-        "of another coalition": said.proof(one, said.another_vote(foreign)),
-        "about something else": said.proof(one, other, subject=(one.id, sha256(b"x"))),
-        "about one more": said.proof(one, other, subject=(one.id, other.id, sha256(b"x"))),
-        "about nothing": said.proof(one, other, subject=()),
-        "of proofs": said.proof(
-            said.proof(one, other), said.proof(other, one, rule="two_asks"), rule="two_votes"
+        "the same twice": story.proof(one, one, records=(one.encoded(), one.encoded()), subject=(one.id,)),
+        "another rule": story.proof(one, other, rule="two_asks"),
+        "no records": story.proof(one, other, records=(b"one", b"two")),
+        "a broken signature": story.proof(one, broken),
+        "without its body": story.proof(one, assemble(other.header_bytes, None, other.signatures)),
+        "of another coalition": story.proof(one, story.another_vote(foreign)),
+        "about something else": story.proof(one, other, subject=(one.id, sha256(b"x"))),
+        "about one more": story.proof(one, other, subject=(one.id, other.id, sha256(b"x"))),
+        "about nothing": story.proof(one, other, subject=()),
+        "of proofs": story.proof(
+            story.proof(one, other), story.proof(other, one, rule="two_asks"), rule="two_votes"
         ),
     }
-    assert {name: reason_of(said.world, proof) for name, proof in wrong.items()} == dict.fromkeys(
+    assert {name: reason_of(story.world, proof) for name, proof in wrong.items()} == dict.fromkeys(
         wrong, "proof_wrong"
     )
-    assert holdings_of(said.world).admit([said.proof(one, other)]).admitted
+    assert holdings_of(story.world).admit([story.proof(one, other)]).admitted
 
 
-def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing() -> None:
-    said = Said()
-    proof = said.proof(said.vote.record, said.another_vote(), rule="two_of_something", records=(b"1", b"2"))
-    holdings = holdings_of(said.world)
+def test_a_proof_of_a_rule_of_a_later_version_is_held_and_shows_nothing(story: Story) -> None:
+    proof = story.proof(
+        story.vote.record, story.another_vote(), rule="two_of_something", records=(b"1", b"2")
+    )
+    holdings = holdings_of(story.world)
     (held,) = holdings.admit([proof]).admitted
     assert accused_by(held.body) == frozenset()
-    assert holdings.discounted(said.world.genesis.id) == frozenset()
+    assert holdings.discounted(story.world.genesis.id) == frozenset()
 
 
-def test_a_proof_waits_for_who_vouches_for_what_it_shows() -> None:
-    said = Said()
-    proof = said.proof(said.vote.record, said.another_vote())
+def test_a_proof_waits_for_who_vouches_for_what_it_shows(story: Story) -> None:
+    proof = story.proof(story.vote.record, story.another_vote())
     holdings = Holdings(ENGINES)
-    holdings.adopt(said.world.genesis)
-    holdings.admit([r for r in said.world.common if r.header.member != SOUTH])
+    holdings.adopt(story.world.genesis)
+    holdings.admit([r for r in story.world.common if r.header.member != SOUTH])
     assert holdings.admit([proof]).parked == (proof,)
-    assert holdings.authorities_wanted() == (said.world[SOUTH].certificate.id,)
-    admitted = holdings.admit([said.world[SOUTH].certificate]).admitted
+    assert holdings.authorities_wanted() == (story.world[SOUTH].certificate.id,)
+    admitted = holdings.admit([story.world[SOUTH].certificate]).admitted
     assert proof.id in {record.id for record in admitted}
-    assert holdings.discounted(said.world.genesis.id) == {SOUTH}
+    assert holdings.discounted(story.world.genesis.id) == {SOUTH}
 
 
 @pytest.mark.slow
-def test_what_is_noticed_does_not_depend_on_the_order() -> None:
-    said = Said()
-    votes = [said.vote.record, said.another_vote()]
-    proof = said.proof(*votes)
-    everything = [said.tracked.intent.record, said.tracked.ask.record, *votes]
+def test_what_is_noticed_does_not_depend_on_the_order(story: Story) -> None:
+    votes = [story.vote.record, story.another_vote()]
+    proof = story.proof(*votes)
+    everything = [story.tracked.intent.record, story.tracked.ask.record, *votes]
     for ordered in permutations(everything):
-        holdings = holdings_of(said.world)
-        holdings.admit(ordered)
+        holdings = holdings_of(story.world, ordered)
         (pair,) = holdings.take_contradictions()
         assert {record.id for record in pair} == {vote.id for vote in votes}
         assert holdings.take_contradictions() == ()
     for ordered in permutations([proof, *votes]):
-        holdings = holdings_of(said.world)
-        holdings.admit(ordered)
+        holdings = holdings_of(story.world, ordered)
         assert holdings.take_contradictions() == (), "what is proved needs no other proof"
-        assert holdings.discounted(said.world.genesis.id) == {SOUTH}
+        assert holdings.discounted(story.world.genesis.id) == {SOUTH}
 
 
-def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store() -> None:
-    said = Said()
+def test_a_second_actuation_of_a_slot_is_noticed_also_against_the_store(story: Story) -> None:
     one, two = (
-        said.institute.actuate(permit_of(said.world, said.institute.intent("plain/b", run=run)))
+        story.institute.actuate(permit_of(story.world, story.institute.intent("plain/b", run=run)))
         for run in ("one", "two")
     )
     stored = {one.id: one}
     holdings = Holdings(
         ENGINES, stored.get, load_slot=lambda slot: [one] if slot[1].endswith("plain/b") else []
     )
-    holdings.adopt(said.world.genesis)
-    holdings.admit([*said.world.common, two])
+    holdings.adopt(story.world.genesis)
+    holdings.admit([*story.world.common, two])
     (pair,) = holdings.take_contradictions()
     assert {record.id for record in pair} == {one.id, two.id}
 
 
 @pytest.mark.slow
-def test_who_contradicts_itself_without_end_fills_nothing() -> None:
-    said = Said()
-    votes = [said.another_vote(expires=START + 1 + number) for number in range(CONTRADICTIONS_MAX + 20)]
-    holdings = holdings_of(said.world)
-    holdings.admit(votes)
+def test_who_contradicts_itself_without_end_fills_nothing(story: Story) -> None:
+    votes = [story.another_vote(expires=START + 1 + number) for number in range(CONTRADICTIONS_MAX + 20)]
+    holdings = holdings_of(story.world, votes)
     assert len(holdings.take_contradictions()) == CONTRADICTIONS_MAX
-    north = said.world[NORTH]
-    other = said.world.decide(north.intent("plain/n")).votes[BOARD]
+    north = story.world[NORTH]
+    other = story.world.decide(north.intent("plain/n")).votes[BOARD]
     body = msgspec.structs.replace(other.body, salt=NO_SALT, expires=other.body.expires - 1)
-    twin = said.world[BOARD].node.write("vote", body, START, subject=(body.intent,))
-    holdings = holdings_of(said.world)
-    holdings.admit([other.record, twin, *votes])
+    twin = story.world[BOARD].node.write("vote", body, START, subject=(body.intent,))
+    holdings = holdings_of(story.world, [other.record, twin, *votes])
     assert BOARD in {one.member for one, _ in holdings.take_contradictions()}
 
 
-def test_a_record_that_shows_nothing_is_no_proof_of_anything() -> None:
+def test_a_record_that_shows_nothing_is_no_proof_of_anything(story: Story) -> None:
     """A liar that publishes one of a rule which nobody knows, about its own two votes, is proven all the same."""
-    said = Said()
-    votes = [said.vote.record, said.another_vote()]
-    blank = said.proof(*votes, rule="two_of_something", records=(b"", b""))
+    votes = [story.vote.record, story.another_vote()]
+    blank = story.proof(*votes, rule="two_of_something", records=(b"", b""))
     for ordered in permutations([blank, *votes]):
-        holdings = holdings_of(said.world)
-        holdings.admit(ordered)
+        holdings = holdings_of(story.world, ordered)
         (pair,) = holdings.take_contradictions()
         assert {record.id for record in pair} == {vote.id for vote in votes}
 
 
-def test_a_key_that_counts_no_more_discounts_nobody() -> None:
+def test_a_key_that_counts_no_more_discounts_nobody(story: Story) -> None:
     """Neither a vote under another epoch, nor of before it, nor of a key that it does not have."""
-    said = Said()
-    epoch = said.world.genesis.id
+    epoch = story.world.genesis.id
     others: tuple[dict[str, Any], ...] = ({"epoch": sha256(b"other")}, {"t": START - 2 * YEAR})
     for changes in others:
-        one, other = (said.another_vote(**changes, expires=START + number) for number in (1, 2))
-        holdings = holdings_of(said.world)
-        assert holdings.admit([said.proof(one, other)]).admitted
+        one, other = (story.another_vote(**changes, expires=START + number) for number in (1, 2))
+        holdings = holdings_of(story.world)
+        assert holdings.admit([story.proof(one, other)]).admitted
         assert holdings.discounted(epoch) == frozenset(), changes
-    lapsed = said.world[SOUTH].certify("n2", not_after=START)
-    by = said.world[SOUTH].node_author("n2", lapsed)
-    one, other = (said.another_vote(by, expires=START + number) for number in (1, 2))
-    holdings = holdings_of(said.world)
-    assert holdings.admit([lapsed, said.proof(one, other)]).admitted
+    lapsed = story.world[SOUTH].certify("n2", not_after=START)
+    by = story.world[SOUTH].node_author("n2", lapsed)
+    one, other = (story.another_vote(by, expires=START + number) for number in (1, 2))
+    holdings = holdings_of(story.world)
+    assert holdings.admit([lapsed, story.proof(one, other)]).admitted
     assert holdings.discounted(epoch) == frozenset()
     assert holdings.discounted(sha256(b"no epoch")) == frozenset()
 
 
 @pytest.mark.slow
-def test_two_of_the_largest_fit_into_a_proof() -> None:
+def test_two_of_the_largest_fit_into_a_proof(story: Story) -> None:
     """Nobody escapes a proof by padding what it says with fields of a later version."""
-    said = Said()
-    institute = said.institute
-    made = institute.holdings.get(institute.actuate(permit_of(said.world, institute.intent("plain/b"))).id)
+    institute = story.institute
+    made = institute.holdings.get(institute.actuate(permit_of(story.world, institute.intent("plain/b"))).id)
     assert made is not None
     largest = {
-        "vote": (said.vote, said.world[SOUTH]),
-        "ask": (said.tracked.ask, institute),
+        "vote": (story.vote, story.world[SOUTH]),
+        "ask": (story.tracked.ask, institute),
         "actuation": (made, institute),
     }
     for kind, (record, author) in largest.items():
         twins = [padded(record.record, author, extra) for extra in (0, 1)]
-        one, other = (said.held(twin) for twin in twins)
+        one, other = (story.held(twin) for twin in twins)
         assert contradict(one, other), kind
         assert proof_of(one, other) is not None, kind
         too_large = padded(record.record, author, -1)
@@ -288,11 +281,10 @@ def padded(record: SignedRecord, author: Organization, extra: int) -> SignedReco
     return sign_record(header, body, author.node.signer)
 
 
-def test_what_a_proof_shows_is_read_from_its_own_records() -> None:
+def test_what_a_proof_shows_is_read_from_its_own_records(story: Story) -> None:
     """Whoever holds the proof needs neither of both records."""
-    said = Said()
-    proof = said.proof(said.vote.record, said.another_vote())
-    held = holdings_of(said.world)
+    proof = story.proof(story.vote.record, story.another_vote())
+    held = holdings_of(story.world)
     (verified,) = held.admit([decode_record(proof.encoded())]).admitted
     assert accused_by(verified.body) == {SOUTH}
-    assert held.get(said.vote.id) is None
+    assert held.get(story.vote.id) is None

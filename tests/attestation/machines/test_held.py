@@ -127,9 +127,22 @@ def schedule(count: int) -> Iterator[float]:
         at += VOTES_WAIT_S + PAUSES[min(index, len(PAUSES) - 1)]
 
 
-def test_two_stopped_members_hold_an_intent_and_are_named() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+@pytest.fixture
+def held() -> Waiting:
+    """A filed intent, with two of four members down."""
+    waiting = Waiting(SOUTH, BOARD)
+    waiting.file()
+    return waiting
+
+
+def awaiting_approval(*down: str) -> tuple[Waiting, World]:
+    held = Waiting(*down)
+    tell_of_officer(held.world)
+    held.file(held.world[NORTH].intent("pooled"))
+    return held, held.world
+
+
+def test_two_stopped_members_hold_an_intent_and_are_named(held: Waiting) -> None:
     assert held.tracked.standing == "asking"
     held.past(lambda: held.tracked.standing != "asking")
     assert (held.tracked.standing, held.now) == ("held", START + VOTES_WAIT_S)
@@ -138,9 +151,7 @@ def test_two_stopped_members_hold_an_intent_and_are_named() -> None:
     assert set(held.world.members) - set(held.tracked.votes) == {SOUTH, BOARD}
 
 
-def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_so() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_so(held: Waiting) -> None:
     held.past(lambda: held.tracked.standing == "held")
     asked = len(held.asked)
     held.tell(IntentWithdrawn(held.intent.id))
@@ -156,9 +167,7 @@ def test_a_withdrawn_intent_is_asked_for_no_more_and_one_that_is_decided_stays_s
 
 
 @pytest.mark.slow
-def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times(held: Waiting) -> None:
     held.past(lambda: held.tracked.standing == "expired")
     assert held.asked == list(schedule(ASKS_PER_INTENT_MAX))
     assert (PAUSES[0], PAUSES[-1]) == (ASK_BACKOFF_S_MIN, ASK_BACKOFF_S_MAX)
@@ -174,9 +183,7 @@ def test_a_held_intent_is_asked_for_with_growing_pauses_and_fifty_times() -> Non
     assert len(held.asked) == ASKS_PER_INTENT_MAX
 
 
-def test_a_held_intent_goes_on_by_itself_at_the_next_ask() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_a_held_intent_goes_on_by_itself_at_the_next_ask(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
     held.past(lambda: held.tracked.standing == "held")
     held.down = frozenset({SOUTH})
@@ -185,9 +192,7 @@ def test_a_held_intent_goes_on_by_itself_at_the_next_ask() -> None:
     assert held.asked == list(schedule(5))
 
 
-def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 8)
     held.past(lambda: held.tracked.standing == "held")
     held.now += 100
@@ -199,9 +204,7 @@ def test_a_member_that_becomes_reachable_is_asked_at_once_under_the_same_intent(
     assert held.tracked.permit.body.intent == held.intent.id
 
 
-def test_who_is_back_while_votes_are_waited_for_is_asked_after_that() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_who_is_back_while_votes_are_waited_for_is_asked_after_that(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 8)
     held.now += 2
     held.down = frozenset({BOARD})
@@ -212,9 +215,7 @@ def test_who_is_back_while_votes_are_waited_for_is_asked_after_that() -> None:
     assert held.asked[8] - held.asked[7] == VOTES_WAIT_S
 
 
-def test_who_is_back_and_does_not_vote_shortens_no_pause() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_who_is_back_and_does_not_vote_shortens_no_pause(held: Waiting) -> None:
     held.past(lambda: len(held.asked) == 4)
     held.past(lambda: held.tracked.standing == "held")
     held.now += 30
@@ -225,10 +226,8 @@ def test_who_is_back_and_does_not_vote_shortens_no_pause() -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_comes_and_goes_uses_up_no_asks() -> None:
+def test_a_member_that_comes_and_goes_uses_up_no_asks(held: Waiting) -> None:
     """A liar that connects again every minute and never votes costs an intent a few asks, and not all of them."""
-    held = Waiting(SOUTH, BOARD)
-    held.file()
     for _ in range(300):
         held.now += 60
         held.past(lambda: min(held.wakes, default=0.0) > held.now)
@@ -256,9 +255,7 @@ def test_an_intent_that_all_have_voted_on_expires_after_seven_days() -> None:
     assert [need.code for need in held.tracked.needs] == ["approval"]
 
 
-def test_news_after_seven_days_opens_nothing() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_news_after_seven_days_opens_nothing(held: Waiting) -> None:
     held.past(lambda: held.tracked.standing == "held")
     held.now = START + ASK_AGE_S_MAX + 1.0
     held.tell(NewsArrived((SOUTH, BOARD)))
@@ -267,9 +264,7 @@ def test_news_after_seven_days_opens_nothing() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asks", [1, 3, 7])
-def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(asks: int) -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(held: Waiting, asks: int) -> None:
     held.past(lambda: len(held.asked) == asks)
     held.past(lambda: held.tracked.standing == "held")
     held.restart()
@@ -284,10 +279,8 @@ def test_a_restart_keeps_the_count_of_asks_and_the_length_of_pauses(asks: int) -
     assert len(held.asked) == ASKS_PER_INTENT_MAX
 
 
-def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs() -> None:
+def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs(held: Waiting) -> None:
     """Else the wait is over before anybody was asked, its own node is called silent, and a long pause follows."""
-    held = Waiting(SOUTH, BOARD)
-    held.file()
     held.past(lambda: len(held.asked) == 7)
     held.down = frozenset()
     held.resume()
@@ -298,9 +291,7 @@ def test_a_process_that_is_long_in_beginning_waits_for_votes_from_when_it_runs()
 
 
 @pytest.mark.slow
-def test_who_restarts_again_and_again_asks_fifty_times_in_all() -> None:
-    held = Waiting(SOUTH, BOARD)
-    held.file()
+def test_who_restarts_again_and_again_asks_fifty_times_in_all(held: Waiting) -> None:
     for _ in range(2 * ASKS_PER_INTENT_MAX):
         held.past(lambda: held.tracked.standing != "asking")
         held.restart()
@@ -309,10 +300,7 @@ def test_who_restarts_again_and_again_asks_fifty_times_in_all() -> None:
 
 
 def test_an_approval_that_an_unmet_need_named_opens_a_new_t() -> None:
-    held = Waiting()
-    world = held.world
-    tell_of_officer(world)
-    held.file(world[NORTH].intent("pooled"))
+    held, world = awaiting_approval()
     assert [need.code for need in held.tracked.needs] == ["approval"]
     held.now += 3600
     held.tell(NewsArrived())
@@ -349,10 +337,7 @@ def test_what_is_made_together_waits_for_nothing_where_a_part_of_it_is_refused()
 
 def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -> None:
     """Nobody tells of it twice, and only the board is silent, on which nothing depends."""
-    held = Waiting(BOARD)
-    world = held.world
-    tell_of_officer(world)
-    held.file(world[NORTH].intent("pooled"))
+    held, world = awaiting_approval(BOARD)
     assert held.tracked.standing == "asking"
     held.now += 1
     world.tell(world[SOUTH].approve("operator/dpo", held.intent), only=(NORTH,))
@@ -364,10 +349,7 @@ def test_an_approval_that_comes_while_votes_are_waited_for_counts_after_that() -
 
 
 def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
-    held = Waiting()
-    world = held.world
-    tell_of_officer(world)
-    held.file(world[NORTH].intent("pooled"))
+    held, world = awaiting_approval()
     before = (held.tracked.causes, held.tracked.needs)
     holder, _ = world[SOUTH].credentials["operator/dpo"]
     shown = held.intent.header.body.digest
@@ -386,10 +368,7 @@ def test_who_declines_to_approve_makes_nobody_ask_and_is_no_evidence() -> None:
 
 
 def test_what_speaks_against_an_intent_decides_it_also_where_others_hear_of_it_later() -> None:
-    held = Waiting()
-    world = held.world
-    tell_of_officer(world)
-    held.file(world[NORTH].intent("pooled"))
+    held, world = awaiting_approval()
     held.now += 3600
     failed = world[NORTH].observe(held.intent.id, "failed")
     world.tell(failed, only=(NORTH,))

@@ -8,14 +8,13 @@ import pytest
 
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED
 from comity.attestation.machines import invalidation
 from comity.attestation.machines.invalidation import Soundness, VersionFindings, take_back, version_findings
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.writing.envelope import SignedRecord
-from stories import permit_of, released, share
+from stories import permit_of, released, roots_of, share
 from world import BOARD, COLUMNS, ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
 pytestmark = pytest.mark.slow_file
@@ -135,8 +134,7 @@ def test_a_stranger_judges_a_marked_use_again() -> None:
     target = institute.actuate(permit_of(world, intent))
     bundle = export_bundle((target.id,), institute.holdings)
     assert revocation.id in {record.id for record in bundle.records}
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    assert verify_bundle(bundle.encoded(), roots, ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
 
 
 def mark(world: World, who: str, subject: bytes, weight: int = 0) -> SignedRecord:
@@ -202,8 +200,7 @@ def test_a_stranger_judges_the_use_of_something_marked_again() -> None:
     target = institute.actuate(permit_of(world, institute.intent("plain/used", inputs=(made,))))
     bundle = export_bundle((target.id,), institute.holdings)
     assert said.id in {record.id for record in bundle.records}
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    assert verify_bundle(bundle.encoded(), roots, ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
 
 
 @pytest.mark.quick

@@ -147,7 +147,6 @@ def test_conditions_that_are_the_same_for_every_request(text: str, code: str) ->
 )
 def test_a_condition_that_always_holds_is_told_of_a_rule_that_fires(condition: str) -> None:
     assert {each[2] for each in told(f"{HEAD}{condition};", None)} == {"comparison_constant"}
-    assert told(f"{HEAD}{condition};", None)
 
 
 @pytest.mark.parametrize(
@@ -177,7 +176,6 @@ def test_a_condition_that_always_holds_is_told_of_a_rule_that_fires(condition: s
 )
 def test_contradictions(condition: str) -> None:
     found = told(f"{HEAD}{condition};", None)
-    assert NEVER in [each[2] for each in found]
     assert (2, 1) in [each[:2] for each in found if each[2] == NEVER]
 
 

@@ -17,6 +17,7 @@ from comity.attestation.judgement.tally import (
     permit_problem,
     tally,
 )
+from comity.attestation.machines.supporting_records import certificate_of
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, full_extent, supports
@@ -34,6 +35,7 @@ from world import (
     SOUTH,
     START,
     YEAR,
+    Organization,
     World,
     key,
 )
@@ -61,16 +63,44 @@ def needs(tracked: Any) -> set[str]:
 
 def lineage_of(world: World, actuation: SignedRecord) -> list[SignedRecord]:
     """What travels with an actuation: its certificate."""
-    from comity.attestation.machines.supporting_records import certificate_of
-
     holdings = world[actuation.header.member].holdings
     return [record.record for record in certificate_of(actuation.id, holdings)]
 
 
-def test_requester_that_holds_all_votes_and_tries_every_subset() -> None:
-    """No choice of votes gives a claim that some vote in it does not support by itself."""
-    world = World()
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def forged_permit_problem(world: World, tracked: Any, **changes: Any) -> str:
+    """The code of the problem with a permit that North has changed and signed again."""
     north = world[NORTH]
+    body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, **changes)
+    record = north.node.write("permit", body, START, subject=(tracked.intent.id,))
+    north.holdings.admit([record])
+    held = {i: north.holdings.get(i) for i in body.votes}
+    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
+    assert problem is not None
+    return problem.cause.code
+
+
+def why_refused(tracked: Any) -> set[str]:
+    assert tracked.standing == "refused"
+    return causes(tracked)
+
+
+@pytest.fixture
+def north(world: World) -> Organization:
+    return world[NORTH]
+
+
+@pytest.fixture
+def institute(world: World) -> Organization:
+    return world[INSTITUTE]
+
+
+def test_requester_that_holds_all_votes_and_tries_every_subset(world: World, north: Organization) -> None:
+    """No choice of votes gives a claim that some vote in it does not support by itself."""
     intent = north.intent("plain/a", "forbidden/b")
     tracked = world.decide(intent)
     # Bend two votes, so that subsets differ: South refuses all, the Board allows all.
@@ -93,10 +123,8 @@ def test_requester_that_holds_all_votes_and_tries_every_subset() -> None:
 
 
 @pytest.mark.slow
-def test_mixed_asks() -> None:
+def test_mixed_asks(world: World, north: Organization) -> None:
     """Votes of two asks of one intent never make one certificate."""
-    world = World()
-    north = world[NORTH]
     intent = north.intent("plain/a")
     first = world.decide(intent)
     permit: Permit = first.permit.body
@@ -112,54 +140,33 @@ def test_mixed_asks() -> None:
     others = votes_of(world, second, intent, START + 1)
     assert len(others) == 4
     mixed = tuple(sorted([*permit.votes[:2], others[SOUTH].id]))
-    record = north.node.write(
-        "permit", msgspec.structs.replace(permit, votes=mixed, salt=NO_SALT), START, subject=(intent.id,)
-    )
-    north.holdings.admit([record])
-    held = {i: north.holdings.get(i) for i in mixed}
-    problem = permit_problem(north.holdings.get(record.id), first.intent, held, north.holdings.epoch)
-    assert problem is not None
-    assert problem.cause.code == "vote_spliced"
+    assert forged_permit_problem(world, first, votes=mixed) == "vote_spliced"
 
 
-def test_expired_votes() -> None:
+def test_expired_votes(world: World, north: Organization) -> None:
     """A permit ends with the first of its votes, and a vote with the lease or the first credential."""
-    world = World()
-    north = world[NORTH]
     north.credential("automation/short", kind="automation", held_by="node/n1", not_after=START + 90)
     world.tell(north.credentials["automation/short"][1])
     tracked = world.decide(north.intent("plain/a", who="automation/short"))
     assert tracked.permit.body.expires == START + 90
-    longer = msgspec.structs.replace(tracked.permit.body, expires=START + 600, salt=NO_SALT)
-    record = north.node.write("permit", longer, START, subject=(tracked.intent.id,))
-    north.holdings.admit([record])
-    held = {i: north.holdings.get(i) for i in longer.votes}
-    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
-    assert problem is not None
-    assert problem.cause.code == "permit_wrong"
+    assert forged_permit_problem(world, tracked, expires=START + 600) == "permit_wrong"
     late = world.decide(north.intent("plain/b", who="automation/short"), now=START + 91)
-    assert late.standing == "refused"
-    assert "credential_expired" in causes(late)
+    assert "credential_expired" in why_refused(late)
 
 
 @pytest.mark.slow
-def test_evidence_spliced_from_another_intent() -> None:
-    world = World()
-    north = world[NORTH]
+def test_evidence_spliced_from_another_intent(world: World, north: Organization) -> None:
     other = north.intent("guarded", run="other")
     intent = north.intent("guarded", run="mine")
     assert "tier_low" in causes(world.decide(intent, now=START))
     again = north.intent("guarded", run="again")
     tracked = world.decide(again, [north.evidence(other)])
-    assert tracked.standing == "refused"
-    assert causes(tracked) == {"evidence_spliced", "tier_low"} or "evidence_spliced" in causes(tracked)
+    assert "evidence_spliced" in why_refused(tracked)
     honest = north.intent("guarded", run="honest")
     assert world.decide(honest, [north.evidence(honest)]).standing == "permitted"
 
 
-def test_vote_spliced_from_another_intent() -> None:
-    world = World()
-    north = world[NORTH]
+def test_vote_spliced_from_another_intent(world: World, north: Organization) -> None:
     one = world.decide(north.intent("plain/a", run="one"))
     two = world.decide(north.intent("plain/a", run="two"))
     votes = [*list(one.votes.values())[:2], *two.votes.values()][:4]
@@ -168,9 +175,8 @@ def test_vote_spliced_from_another_intent() -> None:
     assert {v.member for v in counted.votes} == {v.member for v in votes[:2]}
 
 
-def test_two_votes_for_one_intent_and_t() -> None:
+def test_two_votes_for_one_intent_and_t(world: World) -> None:
     """A voter never votes twice for one (intent, t): not for another ask, and the same ask gets the same bytes."""
-    world = World()
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
     asked = AskArrived(tracked.ask.record, tracked.attached)
@@ -183,9 +189,7 @@ def test_two_votes_for_one_intent_and_t() -> None:
     assert [e.code for e in answers if isinstance(e, Decline)] == ["asked_twice"]
 
 
-def test_voter_that_votes_twice_counts_once() -> None:
-    world = World()
-    north = world[NORTH]
+def test_voter_that_votes_twice_counts_once(world: World, north: Organization) -> None:
     tracked = world.decide(north.intent("plain/a"))
     vote = tracked.votes[SOUTH]
     twin = world[SOUTH].node.write(
@@ -199,10 +203,8 @@ def test_voter_that_votes_twice_counts_once() -> None:
     assert isinstance(tally(both, tracked.ask, tracked.intent, north.holdings.epoch), Undecided)
 
 
-def test_adverse_record_known_to_one_voter_only() -> None:
+def test_adverse_record_known_to_one_voter_only(world: World, north: Organization) -> None:
     """Whoever holds a revocation votes with it and names it; the others decide on what they hold."""
-    world = World()
-    north = world[NORTH]
     north.credential("automation/old", kind="automation", held_by="node/n1")
     credential = north.credentials["automation/old"][1]
     world.tell(credential)
@@ -222,9 +224,8 @@ def test_adverse_record_known_to_one_voter_only() -> None:
 
 
 @pytest.mark.slow
-def test_agent_that_is_suspended() -> None:
+def test_agent_that_is_suspended(world: World) -> None:
     """From when a voter holds it, to before its end, and only by who may revoke."""
-    world = World()
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
     world.tell(board.suspend(credential.id, START + 100))
@@ -232,8 +233,7 @@ def test_agent_that_is_suspended() -> None:
     suspension = north.suspend(credential.id, START + 100)
     world.tell(suspension)
     suspended = world.decide(north.intent("plain/b"))
-    assert suspended.standing == "refused"
-    assert "credential_revoked" in causes(suspended)
+    assert "credential_revoked" in why_refused(suspended)
     assert all(vote.body.adverse == (suspension.id,) for vote in suspended.votes.values())
     assert world.decide(north.intent("plain/c"), now=START + 99).standing == "refused"
     ended = world.decide(north.intent("plain/d"), now=START + 100)
@@ -242,9 +242,8 @@ def test_agent_that_is_suspended() -> None:
 
 
 @pytest.mark.slow
-def test_adverse_record_by_someone_not_entitled() -> None:
+def test_adverse_record_by_someone_not_entitled(world: World) -> None:
     """One liar's invented failure, or a revocation by another organization, blocks nobody."""
-    world = World()
     north, board = world[NORTH], world[BOARD]
     credential = north.credentials["automation/main"][1]
     invented = board.revoke(credential.id)
@@ -257,13 +256,11 @@ def test_adverse_record_by_someone_not_entitled() -> None:
     entitled = north.observe(patients.id, "failed")
     world.tell(entitled)
     refused = world.decide(north.intent("plain/b", inputs=(patients.id,)))
-    assert refused.standing == "refused"
-    assert "observation_failed" in causes(refused)
+    assert "observation_failed" in why_refused(refused)
 
 
-def test_duplicate_key_counted_twice() -> None:
+def test_duplicate_key_counted_twice(world: World) -> None:
     """A node key that two organizations certify counts for one of them."""
-    world = World()
     north, south, board = world[NORTH], world[SOUTH], world[BOARD]
     shared = south.owner.write(
         "node_certificate",
@@ -288,28 +285,15 @@ def test_duplicate_key_counted_twice() -> None:
     three: list[Any] = [tracked.votes[NORTH], vote, north.holdings.get(twin.id)]
     result = tally(three, tracked.ask, tracked.intent, north.holdings.epoch)
     assert isinstance(result, Undecided)
-    permit = msgspec.structs.replace(
-        tracked.permit.body,
-        votes=tuple(sorted(v.id for v in three)),
-        salt=NO_SALT,
-    )
-    record = north.node.write("permit", permit, START, subject=(tracked.intent.id,))
-    north.holdings.admit([record])
-    held = {v.id: v for v in three}
-    problem = permit_problem(north.holdings.get(record.id), tracked.intent, held, north.holdings.epoch)
-    assert problem is not None
-    assert problem.cause.code == "vote_twice"
+    assert forged_permit_problem(world, tracked, votes=tuple(sorted(v.id for v in three))) == "vote_twice"
 
 
 @pytest.mark.slow
-def test_ownership_laundered_through_one_hop() -> None:
+def test_ownership_laundered_through_one_hop(world: World, institute: Organization) -> None:
     """What is pooled from a clinic's rows stays under the clinic's say, until the clinic releases it."""
-    world = World()
-    institute = world[INSTITUTE]
     north = released(world, NORTH)
     world.tell(*lineage_of(world, north), only=[INSTITUTE])
     hop = institute.actuate(permit_of(world, institute.intent("plain/hop", inputs=(north.id,))))
-    assert hop.header.governance is not None
     assert set(hop.header.governance.owners) == {INSTITUTE, NORTH}
     second = institute.intent("plain/second", inputs=(hop.id,))
     tracked = world.decide(second, down=[NORTH])
@@ -317,16 +301,13 @@ def test_ownership_laundered_through_one_hop() -> None:
     assert {n.parameters["member"] for n in tracked.needs if n.code == "consent"} == {NORTH}
     world.tell(world[NORTH].transition(f"{INSTITUTE}/plain/third"))
     third = institute.actuate(permit_of(world, institute.intent("plain/third", inputs=(hop.id,))))
-    assert third.header.governance is not None
     assert third.header.governance.owners == (INSTITUTE,)
     after = world.decide(institute.intent("plain/after", inputs=(third.id,)), down=[NORTH])
     assert after.standing == "permitted"
 
 
-def test_actuation_that_forgets_an_owner() -> None:
+def test_actuation_that_forgets_an_owner(world: World, institute: Organization) -> None:
     """A writer that states a milder governance state than its permit gave is refused at the next use."""
-    world = World()
-    institute = world[INSTITUTE]
     north = released(world, NORTH)
     world.tell(*lineage_of(world, north), only=[INSTITUTE])
     permit = permit_of(world, institute.intent("plain/hop", inputs=(north.id,)))
@@ -335,13 +316,10 @@ def test_actuation_that_forgets_an_owner() -> None:
     state: GovernanceState = state_after(held.body.claims[0])
     forged = institute.actuate(permit, governance=msgspec.structs.replace(state, owners=(INSTITUTE,)))
     tracked = world.decide(institute.intent("plain/second", inputs=(forged.id,)))
-    assert tracked.standing == "refused"
-    assert "governance_state_wrong" in causes(tracked)
+    assert "governance_state_wrong" in why_refused(tracked)
 
 
-def test_live_owner_cannot_be_outvoted() -> None:
-    world = World()
-    institute = world[INSTITUTE]
+def test_live_owner_cannot_be_outvoted(world: World, institute: Organization) -> None:
     north, south = released(world, NORTH), released(world, SOUTH)
     world.tell(*lineage_of(world, north), *lineage_of(world, south), only=[INSTITUTE])
     standing = world[SOUTH].owner_policy(released=("standing", START + YEAR))
@@ -354,9 +332,7 @@ def test_live_owner_cannot_be_outvoted() -> None:
     assert with_north.standing == "permitted"
 
 
-def test_approval_by_the_requester_itself() -> None:
-    world = World()
-    institute = world[INSTITUTE]
+def test_approval_by_the_requester_itself(world: World, institute: Organization) -> None:
     institute.credential(
         "operator/both",
         classes=("data-steward", "data-protection-officer"),
@@ -374,9 +350,7 @@ def test_approval_by_the_requester_itself() -> None:
     )
 
 
-def test_approval_of_something_else_than_was_shown() -> None:
-    world = World()
-    institute = world[INSTITUTE]
+def test_approval_of_something_else_than_was_shown(world: World, institute: Organization) -> None:
     world[SOUTH].credential(
         "operator/dpo",
         classes=("data-protection-officer",),
@@ -399,9 +373,7 @@ def test_approval_of_something_else_than_was_shown() -> None:
     assert world.decide(again).standing == "permitted"
 
 
-def test_agent_that_does_more_than_it_was_delegated() -> None:
-    world = World()
-    institute = world[INSTITUTE]
+def test_agent_that_does_more_than_it_was_delegated(world: World, institute: Organization) -> None:
     institute.credential("operator/lead", delegations=2)
     institute.credential(
         "agent/fitter", kind="agent", under="operator/lead", assets=(f"{INSTITUTE}/plain/fit",), delegations=0
@@ -417,10 +389,8 @@ def test_agent_that_does_more_than_it_was_delegated() -> None:
     assert bound[0].parameters["wanted"] == f"{INSTITUTE}/plain/other"
 
 
-def test_agent_without_its_own_signature() -> None:
+def test_agent_without_its_own_signature(world: World, institute: Organization) -> None:
     """A credential alone moves nothing: who holds it signs a ticket for this run."""
-    world = World()
-    institute = world[INSTITUTE]
     institute.credential("agent/a", kind="agent")
     world.tell(institute.credentials["agent/a"][1])
     tracked = world.decide(institute.intent("plain/a", who="agent/a"))
@@ -428,8 +398,7 @@ def test_agent_without_its_own_signature() -> None:
     assert needs(tracked) == {"launch_ticket"}
     stale = institute.ticket("agent/a", ["plain/**"], run="another-run")
     spliced = world.decide(institute.intent("plain/a", who="agent/a", run="run-9"), [stale])
-    assert spliced.standing == "refused"
-    assert "ticket_bound" in causes(spliced)
+    assert "ticket_bound" in why_refused(spliced)
 
 
 @pytest.mark.mostly_slow(7)
@@ -445,9 +414,9 @@ def test_agent_without_its_own_signature() -> None:
         ({"purposes": ()}, "purposes"),
     ],
 )
-def test_delegation_that_widens(changes: dict[str, Any], bound: str) -> None:
-    world = World()
-    institute = world[INSTITUTE]
+def test_delegation_that_widens(
+    world: World, institute: Organization, changes: dict[str, Any], bound: str
+) -> None:
     institute.credential("operator/lead", delegations=1, purposes=("care",))
     good: dict[str, Any] = {"delegations": 0, "purposes": ("care",)}
     institute.credential("agent/a", kind="agent", under="operator/lead", **{**good, **changes})
@@ -461,9 +430,7 @@ def test_delegation_that_widens(changes: dict[str, Any], bound: str) -> None:
 
 
 @pytest.mark.slow
-def test_preview_never_reaches_production() -> None:
-    world = World()
-    north = world[NORTH]
+def test_preview_never_reaches_production(world: World, north: Organization) -> None:
     north.credential(
         "automation/preview",
         kind="automation",
@@ -477,25 +444,20 @@ def test_preview_never_reaches_production() -> None:
     )
     assert made.header.governance is not None
     production = world.decide(north.intent("plain/b", inputs=(made.id,)))
-    assert production.standing == "refused"
-    assert "preview_input" in causes(production)
+    assert "preview_input" in why_refused(production)
     other = world.decide(
         north.intent("plain/c", who="automation/preview", realm="preview/other", inputs=(made.id,))
     )
     assert "preview_input" in causes(other)
     escaping = world.decide(north.intent("plain/d", who="automation/preview"))
-    assert escaping.standing == "refused"
-    assert "credential_bound" in causes(escaping)
+    assert "credential_bound" in why_refused(escaping)
 
 
 @pytest.mark.slow
-def test_trust_that_steps_down_silently() -> None:
+def test_trust_that_steps_down_silently(world: World, north: Organization) -> None:
     """What was made under tier 1 flows into tier 0 only with every owner's transition."""
-    world = World()
-    north = world[NORTH]
     first = north.intent("plain/a")
     made = north.actuate(permit_of(world, first, north.evidence(first)))
-    assert made.header.governance is not None
     assert made.header.governance.tier == 1
     tracked = world.decide(north.intent("plain/b", inputs=(made.id,)))
     assert tracked.standing == "deferred"
@@ -507,16 +469,13 @@ def test_trust_that_steps_down_silently() -> None:
     assert world.decide(attested, [north.evidence(attested)]).standing == "permitted"
 
 
-def test_writer_of_another_namespace() -> None:
-    world = World()
+def test_writer_of_another_namespace(world: World) -> None:
     tracked = world.decide(world[NORTH].intent(f"{SOUTH}/plain/a"))
-    assert tracked.standing == "refused"
-    assert "not_the_writer" in causes(tracked)
+    assert "not_the_writer" in why_refused(tracked)
 
 
-def test_ask_with_a_time_of_its_own_choosing() -> None:
+def test_ask_with_a_time_of_its_own_choosing(world: World) -> None:
     """A voter votes only on a t around its own clock, and not before its start plus the margin."""
-    world = World()
     north, south = world[NORTH], world[SOUTH]
     tracked = world.decide(north.intent("plain/a"))
     asked = AskArrived(tracked.ask.record, tracked.attached)
@@ -528,10 +487,8 @@ def test_ask_with_a_time_of_its_own_choosing() -> None:
     assert [e.code for e in south.voter.handle(START, asked) if isinstance(e, Decline)] == ["starting"]
 
 
-def test_column_named_beyond_the_extent() -> None:
+def test_column_named_beyond_the_extent(world: World, north: Organization) -> None:
     """An actuation that carries a column which the permit left out is no lineage."""
-    world = World()
-    north = world[NORTH]
     patients = north.actuate(permit_of(world, north.intent("patients")))
     columns = ("time", "age")
     tracked = world.decide(
@@ -550,9 +507,7 @@ def test_column_named_beyond_the_extent() -> None:
     assert "column_not_permitted" in causes(refused)
 
 
-def test_restriction_is_what_the_policy_says() -> None:
-    world = World()
-    north = world[NORTH]
+def test_restriction_is_what_the_policy_says(world: World, north: Organization) -> None:
     patients = north.actuate(permit_of(world, north.intent("patients")))
     columns = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
     tracked = world.decide(
@@ -567,10 +522,8 @@ def test_restriction_is_what_the_policy_says() -> None:
     }
 
 
-def test_items_of_a_class_with_different_facts() -> None:
+def test_items_of_a_class_with_different_facts(world: World, institute: Organization) -> None:
     """A class that mixes items of different governance is refused, whoever drew it up."""
-    world = World()
-    institute = world[INSTITUTE]
     north = released(world, NORTH)
     world.tell(*lineage_of(world, north), only=[INSTITUTE])
     plain = institute.actuate(permit_of(world, institute.intent("plain/own")))
@@ -582,12 +535,10 @@ def test_items_of_a_class_with_different_facts() -> None:
         ),
     )
     tracked = world.decide(institute.intent(groups=(group,)))
-    assert tracked.standing == "refused"
-    assert "class_mixed" in causes(tracked)
+    assert "class_mixed" in why_refused(tracked)
 
 
-def test_refusal_needs_a_quorum_of_refusals() -> None:
-    world = World()
+def test_refusal_needs_a_quorum_of_refusals(world: World) -> None:
     tracked = world.decide(world[NORTH].intent("forbidden/a"))
     assert tracked.standing == "refused"
     votes = list(tracked.votes.values())
@@ -596,8 +547,7 @@ def test_refusal_needs_a_quorum_of_refusals() -> None:
     assert isinstance(tally(votes[:2], tracked.ask, tracked.intent, epoch), Undecided)
 
 
-def test_one_liar_can_neither_block_nor_admit() -> None:
-    world = World()
+def test_one_liar_can_neither_block_nor_admit(world: World) -> None:
     for name in FOUR:
         right = world.decide(
             world[NORTH].intent("plain/a", run=f"r-{name}"), down=[name] if name != NORTH else []

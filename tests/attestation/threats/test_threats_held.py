@@ -8,13 +8,21 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.bundles.offline import verify_bundle
+from comity.node.core.core import CoalitionCore
+from comity.node.core.identity import Identity
+from comity.node.core.peers import peers_from
 from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
-from stories import permit_of, released, share
-from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
+from manual_clock import ManualClock
+from memory_store import MemoryStore
+from stories import permit_of, released, roots_of, share
+from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
 
 
 def made(world: World, asset: str = "plain/own", run: str = "made") -> SignedRecord:
@@ -26,10 +34,14 @@ def codes(tracked: Any) -> set[str]:
     return {cause.code for cause in tracked.causes}
 
 
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
 @pytest.mark.slow
-def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
+def test_adverse_record_pushed_out_of_the_vote_by_many_others(world: World) -> None:
     """Relying on junk that one revokes oneself does not crowd out an owner's failed check."""
-    world = World()
     institute = world[INSTITUTE]
     own = made(world)
     world.tell(institute.observe(own.id, "failed"))
@@ -44,9 +56,8 @@ def test_adverse_record_pushed_out_of_the_vote_by_many_others() -> None:
 
 
 @pytest.mark.slow
-def test_standing_consent_that_was_withdrawn() -> None:
+def test_standing_consent_that_was_withdrawn(world: World) -> None:
     """The requester goes on naming the older policy; whoever holds the newer one defers for the owner's vote."""
-    world = World()
     institute, south = world[INSTITUTE], world[SOUTH]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -60,8 +71,7 @@ def test_standing_consent_that_was_withdrawn() -> None:
     assert SOUTH in {world_vote.member for world_vote in again.votes.values()}
 
 
-def test_lineage_without_a_start_under_its_permit() -> None:
-    world = World()
+def test_lineage_without_a_start_under_its_permit(world: World) -> None:
     institute = world[INSTITUTE]
     honest = made(world)
     record = institute.holdings.get(honest.id)
@@ -93,9 +103,8 @@ def _late_start(world: World, actuation: SignedRecord) -> bytes:
 
 
 @pytest.mark.slow
-def test_two_promoted_actuations_of_one_slot() -> None:
+def test_two_promoted_actuations_of_one_slot(world: World) -> None:
     """Whoever holds both admits neither."""
-    world = World()
     institute = world[INSTITUTE]
     one, two = made(world, run="one"), made(world, run="two")
     assert one.id != two.id
@@ -109,8 +118,7 @@ def test_two_promoted_actuations_of_one_slot() -> None:
 
 
 @pytest.mark.slow
-def test_misbehaviour_record_that_proves_nothing_blocks_nobody() -> None:
-    world = World()
+def test_misbehaviour_record_that_proves_nothing_blocks_nobody(world: World) -> None:
     institute = world[INSTITUTE]
     own = made(world)
     for number, rule in enumerate(("two_votes", "two_asks", "two_actuations", "two_of_something")):
@@ -140,8 +148,6 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
     lapsed = north.certify("n2", not_after=START - 5)
     world.tell(lapsed)
     stale = north.node_author("n2", lapsed)
-    from comity.protocol.bodies.execution import Observation
-
     said = stale.write(
         "observation",
         Observation(salt=NO_SALT, claim="check", weight=200_000),
@@ -163,14 +169,8 @@ def test_corroboration_by_those_whose_word_does_not_count() -> None:
 
 
 @pytest.mark.slow
-def test_two_policies_under_one_number_are_judged_alike_by_a_stranger() -> None:
+def test_two_policies_under_one_number_are_judged_alike_by_a_stranger(world: World) -> None:
     """Rivals that the ask names itself strike each other for whoever judges again, too."""
-    from comity.attestation.bundles.exporting import export_bundle
-    from comity.attestation.bundles.offline import verify_bundle
-    from comity.attestation.bundles.roots import Roots
-    from world import ENGINES
-
-    world = World()
     institute, south = world[INSTITUTE], world[SOUTH]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -180,13 +180,11 @@ def test_two_policies_under_one_number_are_judged_alike_by_a_stranger() -> None:
     )
     permit = permit_of(world, institute.intent("plain/x", inputs=(source.id,)))
     bundle = export_bundle((permit.id,), institute.holdings)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    assert verify_bundle(bundle.encoded(), roots, ENGINES).level == "re-judged"
+    assert verify_bundle(bundle.encoded(), roots_of(world), ENGINES).level == "re-judged"
 
 
-def test_revoked_node_certificate_annuls_no_lineage() -> None:
+def test_revoked_node_certificate_annuls_no_lineage(world: World) -> None:
     """What was voted for and made under a key that was in force stands; new work under it does not."""
-    world = World()
     institute = world[INSTITUTE]
     own = made(world)
     world.tell(world[NORTH].revoke(world[NORTH].certificate.id))
@@ -196,8 +194,7 @@ def test_revoked_node_certificate_annuls_no_lineage() -> None:
     assert "node_key_revoked" in codes(refused)
 
 
-def test_revoked_grandparent_credential_is_said_to_be_revoked() -> None:
-    world = World()
+def test_revoked_grandparent_credential_is_said_to_be_revoked(world: World) -> None:
     institute = world[INSTITUTE]
     institute.credential("operator/a", delegations=3)
     institute.credential("operator/b", under="operator/a", delegations=2)
@@ -211,15 +208,7 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked() -> None:
     assert codes(tracked) == {"credential_revoked"}
 
 
-def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
-    from comity.node.core.core import CoalitionCore
-    from comity.node.core.identity import Identity
-    from comity.node.core.peers import peers_from
-    from manual_clock import ManualClock
-    from memory_store import MemoryStore
-    from world import ENGINES
-
-    world = World()
+def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: World) -> None:
     north = world[NORTH]
     core = CoalitionCore(
         Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node),
@@ -241,9 +230,8 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
     assert len(peers_from(core, {})) == len(everybody) - 1
 
 
-def test_adverse_record_against_an_approval_defers_and_does_not_refuse() -> None:
+def test_adverse_record_against_an_approval_defers_and_does_not_refuse(world: World) -> None:
     """The meet of *execute* and *defer* is *defer*, with what is needed named."""
-    world = World()
     institute, south = world[INSTITUTE], world[SOUTH]
     south.credential(
         "operator/dpo",
@@ -261,17 +249,15 @@ def test_adverse_record_against_an_approval_defers_and_does_not_refuse() -> None
     assert all(v.body.adverse for v in tracked.votes.values())
 
 
-def test_policy_that_does_not_compile_is_nobodys_policy() -> None:
-    world = World()
+def test_policy_that_does_not_compile_is_nobodys_policy(world: World) -> None:
     broken = world[NORTH].owner_policy(rules="forbid(principal, action, resource) when { nonsense };")
     admission = world[SOUTH].holdings.admit([broken])
     assert [record.id for record, _ in admission.rejected] == [broken.id]
 
 
 @pytest.mark.slow
-def test_older_consent_named_although_a_newer_one_is_held() -> None:
+def test_older_consent_named_although_a_newer_one_is_held(world: World) -> None:
     """A requester that names an owner's superseded policy is judged with the newer one."""
-    world = World()
     institute = world[INSTITUTE]
     south = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -292,8 +278,7 @@ def test_older_consent_named_although_a_newer_one_is_held() -> None:
 
 
 @pytest.mark.slow
-def test_vote_that_its_voter_takes_back_annuls_no_lineage() -> None:
-    world = World()
+def test_vote_that_its_voter_takes_back_annuls_no_lineage(world: World) -> None:
     institute, north = world[INSTITUTE], world[NORTH]
     own = made(world)
     permit = institute.holdings.get(institute.holdings.get(own.id).body.permit)

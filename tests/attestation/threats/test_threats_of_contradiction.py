@@ -11,7 +11,6 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.tally import (
     PermittedByQuorum,
     Undecided,
@@ -29,7 +28,7 @@ from comity.protocol.bodies.outcome import Mode
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
 from next_epochs import successor
-from stories import permit_of, released, share
+from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 
 
@@ -62,10 +61,22 @@ def made_twice(world: World) -> tuple[Any, Any]:
     return one, two
 
 
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def vote_on(voter: Any, ask: SignedRecord, tracked: Any, reader: Any, now: int = START) -> Any:
+    """A member's vote on an ask, verified by the reader."""
+    effects = voter.voter.handle(now, AskArrived(ask, tracked.attached))
+    (vote,) = [effect.vote for effect in effects if isinstance(effect, SendVote)]
+    reader.holdings.admit([vote])
+    return reader.holdings.get(vote.id)
+
+
 @pytest.mark.slow
-def test_proof_of_two_actuations_reaches_who_holds_one_only() -> None:
+def test_proof_of_two_actuations_reaches_who_holds_one_only(world: World) -> None:
     """A consumer that was shown one of both refuses it as soon as anybody tells of the other."""
-    world = World()
     institute = world[INSTITUTE]
     one, two = made_twice(world)
     shown = proof(world, one, two)
@@ -84,8 +95,7 @@ def test_proof_of_two_actuations_reaches_who_holds_one_only() -> None:
 
 
 @pytest.mark.slow
-def test_several_proofs_of_one_thing_are_named_once() -> None:
-    world = World()
+def test_several_proofs_of_one_thing_are_named_once(world: World) -> None:
     one, two = made_twice(world)
     shown = [proof(world, one, two, by) for by in (NORTH, SOUTH, BOARD)]
     world.tell(*shown)
@@ -93,28 +103,25 @@ def test_several_proofs_of_one_thing_are_named_once() -> None:
     assert tracked.votes[BOARD].body.adverse == (min(record.id for record in shown),)
 
 
-def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger() -> None:
+def test_what_a_proof_did_to_a_vote_is_judged_again_by_a_stranger(world: World) -> None:
     """The bundle carries who vouches for what the proof shows, and not what it shows a second time."""
-    world = World()
     institute = world[INSTITUTE]
     one, two = made_twice(world)
     shown = proof(world, one, two)
     world.tell(shown)
     refused = world.decide(institute.intent("plain/y", inputs=(one.id,)))
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
     bundle = export_bundle((refused.refusal.id,), institute.holdings)
     assert shown.id in {record.id for record in bundle.records}
-    report = verify_bundle(bundle.encoded(), roots, ENGINES)
+    report = verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
     assert report.level == "re-judged"
     alone = export_bundle((shown.id,), institute.holdings)
     assert {record.header.kind for record in alone.records} == {"misbehaviour", "node_certificate"}
-    (described,) = verify_bundle(alone.encoded(), roots, ENGINES).targets
+    (described,) = verify_bundle(alone.encoded(), roots_of(world), ENGINES).targets
     assert (described["rule"], described["accused"]) == ("two_actuations", INSTITUTE)
 
 
-def test_two_asks_for_one_round() -> None:
+def test_two_asks_for_one_round(world: World) -> None:
     """Who holds the proof refuses that round, whichever of both it is asked; the next one is free."""
-    world = World()
     institute, south = world[INSTITUTE], world[SOUTH]
     first = world.decide(institute.intent("plain/a"))
     body = msgspec.structs.replace(first.ask.body, salt=NO_SALT, relied=first.ask.body.relied[:-1])
@@ -126,33 +133,19 @@ def test_two_asks_for_one_round() -> None:
     south.holdings.admit([*world.common, *proofs])
     for ask in (first.ask.record, record):
         south.voter = type(south.voter)(south.node, south.holdings, START - 3600)
-        (sent,) = [
-            e for e in south.voter.handle(START, AskArrived(ask, first.attached)) if isinstance(e, SendVote)
-        ]
-        vote = south.holdings.get(sent.vote.id)
-        south.holdings.admit([sent.vote])
-        vote = south.holdings.get(sent.vote.id)
-        assert vote is not None
+        vote = vote_on(south, ask, first, south)
         (judgement,) = vote.body.judgements
         assert judgement.outcome.mode is Mode.REFUSE
         assert "asked_twice" in {c.code for c in judgement.outcome.causes}
         assert vote.body.adverse == (shown.id,)
     later = msgspec.structs.replace(first.ask.body, salt=NO_SALT, t=START + 1)
     honest = institute.node.write("ask", later, START + 1, subject=(first.intent.id,))
-    (sent,) = [
-        e
-        for e in south.voter.handle(START + 1, AskArrived(honest, first.attached))
-        if isinstance(e, SendVote)
-    ]
-    south.holdings.admit([sent.vote])
-    vote = south.holdings.get(sent.vote.id)
-    assert vote is not None
+    vote = vote_on(south, honest, first, south, START + 1)
     assert vote.body.judgements[0].outcome.mode is Mode.EXECUTE
 
 
-def test_asking_for_anothers_intent_takes_no_round_away() -> None:
+def test_asking_for_anothers_intent_takes_no_round_away(world: World) -> None:
     """A member that asks for everybody's intents at every t ahead would else have all of them deferred."""
-    world = World()
     north, south = world[NORTH], world[SOUTH]
     intent = north.intent("plain/a")
     for member in world.members.values():
@@ -171,9 +164,8 @@ def test_asking_for_anothers_intent_takes_no_round_away() -> None:
     assert world.decide(intent).standing == "permitted"
 
 
-def test_member_shown_to_have_voted_twice_makes_up_no_quorum() -> None:
+def test_member_shown_to_have_voted_twice_makes_up_no_quorum(world: World) -> None:
     """The others decide without it, and with one of them down nobody does."""
-    world = World()
     north = world[NORTH]
     world.tell(proof(world, *vote_of(world, SOUTH)))
     tracked = world.decide(north.intent("plain/a"))
@@ -188,9 +180,8 @@ def test_member_shown_to_have_voted_twice_makes_up_no_quorum() -> None:
     assert [(need.code, need.parameters) for need in waiting.needs] == [("epoch", {"member": SOUTH})]
 
 
-def test_proof_never_changes_what_a_certificate_carries() -> None:
+def test_proof_never_changes_what_a_certificate_carries(world: World) -> None:
     """Readers with and without the proof agree on what is valid; who holds it starts nothing under such a permit."""
-    world = World()
     north = world[NORTH]
     before = world.decide(north.intent("plain/a"), down=[BOARD])
     assert before.standing == "permitted"
@@ -211,9 +202,8 @@ def test_proof_never_changes_what_a_certificate_carries() -> None:
 
 
 @pytest.mark.slow
-def test_owner_shown_to_have_voted_twice_is_heard_all_the_same() -> None:
+def test_owner_shown_to_have_voted_twice_is_heard_all_the_same(world: World) -> None:
     """Its vote makes up no quorum, and its say over what it owns is its own."""
-    world = World()
     institute = world[INSTITUTE]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -227,16 +217,10 @@ def test_owner_shown_to_have_voted_twice_is_heard_all_the_same() -> None:
 
 
 @pytest.mark.parametrize("liars", [(), (SOUTH,), (SOUTH, BOARD)])
-def test_tally_without_those_who_voted_twice(liars: tuple[str, ...]) -> None:
-    world = World()
+def test_tally_without_those_who_voted_twice(world: World, liars: tuple[str, ...]) -> None:
     tracked = world.decide(world[NORTH].intent("plain/a"))
     holdings = world[NORTH].holdings
-    votes: list[Any] = []
-    for name in FOUR:
-        for effect in world[name].voter.handle(START, AskArrived(tracked.ask.record, tracked.attached)):
-            if isinstance(effect, SendVote):
-                holdings.admit([effect.vote])
-                votes.append(holdings.get(effect.vote.id))
+    votes = [vote_on(world[name], tracked.ask.record, tracked, world[NORTH]) for name in FOUR]
     epoch = holdings.epoch
     found = tally(votes, tracked.ask, tracked.intent, epoch, frozenset(liars))
     if len(liars) < 2:
@@ -247,17 +231,13 @@ def test_tally_without_those_who_voted_twice(liars: tuple[str, ...]) -> None:
         assert {cause.parameters["member"] for cause in found.causes} == set(liars)
 
 
-def test_nobody_waits_for_a_vote_that_makes_up_no_quorum() -> None:
+def test_nobody_waits_for_a_vote_that_makes_up_no_quorum(world: World) -> None:
     """Three are enough, and one permits less; the silent fourth could lift that only if it counted."""
-    world = World()
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"))
     votes: list[Any] = [vote for vote in tracked.votes.values() if vote.member != SOUTH]
-    for name in sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes}):
-        asked = AskArrived(tracked.ask.record, tracked.attached)
-        (sent,) = [e for e in world[name].voter.handle(START, asked) if isinstance(e, SendVote)]
-        north.holdings.admit([sent.vote])
-        votes.append(north.holdings.get(sent.vote.id))
+    late = sorted({NORTH, BOARD, INSTITUTE} - {vote.member for vote in votes})
+    votes += [vote_on(world[name], tracked.ask.record, tracked, north) for name in late]
     (judgement,) = votes[0].body.judgements
     outcome = msgspec.structs.replace(judgement.outcome, mode=Mode.RESTRICT)
     narrow = msgspec.structs.replace(judgement, outcome=outcome)
@@ -270,8 +250,7 @@ def test_nobody_waits_for_a_vote_that_makes_up_no_quorum() -> None:
         assert more is not bool(doubted)
 
 
-def test_what_comes_as_a_vote_and_is_none_is_not_held() -> None:
-    world = World()
+def test_what_comes_as_a_vote_and_is_none_is_not_held(world: World) -> None:
     north = world[NORTH]
     tracked = world.decide(north.intent("plain/a"), down=[SOUTH, BOARD])
     revocation = world[SOUTH].revoke(world[SOUTH].certificate.id)
@@ -281,9 +260,8 @@ def test_what_comes_as_a_vote_and_is_none_is_not_held() -> None:
     assert north.holdings.peek(revocation.id) is None
 
 
-def test_an_epoch_that_all_sign_counts_its_votes_again() -> None:
+def test_an_epoch_that_all_sign_counts_its_votes_again(world: World) -> None:
     """Who belongs is the members' to say: under the epoch after it the proof is history."""
-    world = World()
     world.tell(proof(world, *vote_of(world, SOUTH)))
     north = world[NORTH]
     first = north.holdings.epoch
@@ -297,8 +275,7 @@ def test_an_epoch_that_all_sign_counts_its_votes_again() -> None:
 
 
 @pytest.mark.parametrize("others", [(NORTH, SOUTH, INSTITUTE), (NORTH, INSTITUTE)])
-def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(others) -> None:
-    world = World()
+def test_a_false_vote_that_comes_first_enters_a_permit_only_if_no_other_comes(world: World, others) -> None:
     institute = world[INSTITUTE]
     intent, requester = institute.intent("plain/x"), institute.requester
     (sent,) = (each for each in requester.handle(START, IntentFiled(intent, ())) if isinstance(each, SendAsk))

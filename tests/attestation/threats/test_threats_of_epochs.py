@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.lineage import Certificates, read_input
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.requester import IntentFiled, SendAsk
 from comity.attestation.machines.voter import AskArrived, Decline
-from comity.protocol.bodies.execution import Item, ItemClass
+from comity.protocol.bodies.execution import Item, ItemClass, ScopeEpoch
 from comity.protocol.bodies.governance import Member
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import VerificationError
@@ -22,8 +23,8 @@ from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.toml_values import date_of
 from next_epochs import successor
-from stories import permit_of, released, share
-from world import BOARD, ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, Organization, World, key
+from stories import permit_of, released, roots_of, share
+from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, Organization, World, key
 
 AHEAD = START + 3_600
 
@@ -33,9 +34,13 @@ def adopted(world: World, record: SignedRecord, now: int) -> None:
         member.holdings.adopt(record, now)
 
 
-def test_epoch_that_begins_later_is_waited_for() -> None:
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def test_epoch_that_begins_later_is_waited_for(world: World) -> None:
     """A drafter's fast clock stops nobody: until then everything goes on under the epoch before."""
-    world = World()
     coming = successor(world, AHEAD)
     adopted(world, coming, START)
     holdings = world[NORTH].holdings
@@ -50,15 +55,13 @@ def test_epoch_that_begins_later_is_waited_for() -> None:
     assert world[SOUTH].holdings.epoch.id == world.genesis.id
 
 
-def test_epoch_of_the_next_seconds_is_adopted_at_once() -> None:
-    world = World()
+def test_epoch_of_the_next_seconds_is_adopted_at_once(world: World) -> None:
     coming = successor(world, START + ASK_AHEAD_S)
     adopted(world, coming, START)
     assert world[NORTH].holdings.epoch.id == coming.id
 
 
-def test_epochs_behind_one_that_is_waited_for_wait_too() -> None:
-    world = World()
+def test_epochs_behind_one_that_is_waited_for_wait_too(world: World) -> None:
     holdings = world[NORTH].holdings
     chain = [successor(world, AHEAD)]
     while len(chain) < EPOCHS_COMING_MAX:
@@ -76,8 +79,7 @@ def test_epochs_behind_one_that_is_waited_for_wait_too() -> None:
     assert holdings.adopt(beyond, START).id == beyond.id
 
 
-def test_epoch_that_could_begin_does_not_overtake_the_one_before_it() -> None:
-    world = World()
+def test_epoch_that_could_begin_does_not_overtake_the_one_before_it(world: World) -> None:
     holdings = world[NORTH].holdings
     first = successor(world, AHEAD)
     second = successor(world, AHEAD, after=first)
@@ -88,8 +90,7 @@ def test_epoch_that_could_begin_does_not_overtake_the_one_before_it() -> None:
     assert holdings.epoch.id == second.id
 
 
-def test_what_newcomers_say_before_they_are_members_is_not_lost() -> None:
-    world = World()
+def test_what_newcomers_say_before_they_are_members_is_not_lost(world: World) -> None:
     genesis = world[NORTH].holdings.epoch.body
     newcomer = Member("lab.example", (key("lab.example").public,), ("lab.example",))
     members = tuple(sorted((*genesis.members, newcomer), key=lambda member: member.id))
@@ -108,9 +109,8 @@ def asked(world: World, now: int) -> SendAsk:
     return sent
 
 
-def test_ask_for_a_time_before_its_epoch_gets_no_vote() -> None:
+def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     """A vote for it would count for nothing."""
-    world = World()
     coming = successor(world, START + ASK_AHEAD_S)
     sent = asked(world, START)
     adopted(world, coming, START)
@@ -129,19 +129,12 @@ def test_ask_for_a_time_before_its_epoch_gets_no_vote() -> None:
 
 
 def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
-    import msgspec
-
-    from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.bodies.execution import ScopeEpoch
-    from comity.protocol.writing.body_decoding import decode_body
-
     named = (ScopeEpoch(scope=world.genesis.id, epoch=epoch),)
     return msgspec.structs.replace(decode_body(ask), epochs=named, salt=NO_SALT)
 
 
 @pytest.mark.parametrize("ahead", [0, 1, ASK_AHEAD_S - 1])
-def test_requester_asks_for_no_time_before_the_epoch(ahead: int) -> None:
-    world = World()
+def test_requester_asks_for_no_time_before_the_epoch(world: World, ahead: int) -> None:
     adopted(world, successor(world, START + ahead), START)
     tracked = world.decide(world[NORTH].intent("plain/a"))
     assert tracked.standing == "permitted"
@@ -162,13 +155,12 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     world = World(edition=Edition.FIRST)
     north, institute = world[NORTH], world[INSTITUTE]
     made, after = followed(world, START + late)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
     engines = {ENGINE: Edition.FIRST}
-    before = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots, engines)
+    before = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots_of(world), engines)
     assert (before.level, before.notes) == ("re-judged", ())
     adopted(world, after, START)
 
-    report = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots, engines)
+    report = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots_of(world), engines)
     assert (report.level, report.epoch_number) == ("re-judged", 1)
     drafted, last = date_of(START), date_of(START + late)
     noted = f"permits of epoch 0 from after epoch 1 was drafted ({drafted}): 1, the last of {last}"
@@ -206,8 +198,7 @@ def made_again(
 
 
 @pytest.mark.parametrize(("late", "standing"), [(SIGNING_S_MAX, "permitted"), (SIGNING_S_MAX + 1, "refused")])
-def test_members_that_sign_an_epoch_for_weeks_lose_no_work(late: int, standing: str) -> None:
-    world = World()
+def test_members_that_sign_an_epoch_for_weeks_lose_no_work(world: World, late: int, standing: str) -> None:
     made, after = followed(world, START + late)
     adopted(world, after, START)
     now = START + late + 20
@@ -238,15 +229,13 @@ def test_refusal_of_a_superseded_input_is_judged_again_alike() -> None:
     adopted(world, after, START)
     now = START + LEASE_S + 20
     tracked = world.decide(institute.intent("plain/x", inputs=(made.id,), at=now), now=now)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
     bundle = export_bundle((tracked.refusal.record.id,), institute.holdings)
-    report = verify_bundle(bundle.encoded(), roots, {ENGINE: Edition.FIRST})
+    report = verify_bundle(bundle.encoded(), roots_of(world), {ENGINE: Edition.FIRST})
     assert (report.level, report.notes) == ("re-judged", ())
 
 
-def test_who_judges_again_later_knows_no_more_than_the_voter() -> None:
+def test_who_judges_again_later_knows_no_more_than_the_voter(world: World) -> None:
     """Lineage of an epoch that came after the one judged under is unknown to both."""
-    world = World()
     holdings = world[INSTITUTE].holdings
     adopted(world, successor(world, START), START)
     made = world[INSTITUTE].actuate(permit_of(world, world[INSTITUTE].intent("plain/own")))
@@ -261,9 +250,8 @@ def test_who_judges_again_later_knows_no_more_than_the_voter() -> None:
         assert getattr(getattr(found, "cause", None), "code", None) == code
 
 
-def test_owner_that_has_left_is_named_as_such() -> None:
+def test_owner_that_has_left_is_named_as_such(world: World) -> None:
     """Its block stays its right, and whoever is blocked learns that no waiting lifts it."""
-    world = World(FOUR)
     institute = world[INSTITUTE]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -277,8 +265,7 @@ def test_owner_that_has_left_is_named_as_such() -> None:
     assert [(n.code, n.parameters) for n in tracked.needs] == [("membership", {"member": SOUTH})]
 
 
-def test_owner_that_released_its_say_before_it_left_blocks_nobody() -> None:
-    world = World(FOUR)
+def test_owner_that_released_its_say_before_it_left_blocks_nobody(world: World) -> None:
     institute, south = world[INSTITUTE], world[SOUTH]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)

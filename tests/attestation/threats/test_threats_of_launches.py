@@ -11,23 +11,22 @@ from hypothesis import strategies as st
 from comity.attestation.authority.verification import verify
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.ticket_runs import RUNS_PER_TICKET_MAX, Launches
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
-from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, World
+from stories import roots_of
+from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, World
 
 pytestmark = pytest.mark.slow_file
 
 WHO = "operator/a"
 
 
-def with_operator() -> tuple[World, Any]:
+def with_operator() -> tuple[World, Any, SignedRecord]:
     world = World()
     north = world[NORTH]
-    north.credential(WHO)
-    world.tell(north.credentials[WHO][1])
-    return world, north
+    world.tell(north.credential(WHO))
+    return world, north, one_use(north)
 
 
 def one_use(north: Any, **changes: Any) -> SignedRecord:
@@ -40,8 +39,7 @@ def causes(tracked: Any) -> list[tuple[str, dict[str, Any]]]:
 
 
 def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:
-    world, north = with_operator()
-    ticket = one_use(north)
+    world, north, ticket = with_operator()
     for asset in ("plain/a", "plain/b"):
         intent = north.intent(asset, who=WHO, run="run-1", under=ticket)
         assert world.decide(intent, (ticket,)).standing == "permitted"
@@ -49,8 +47,7 @@ def test_a_ticket_without_a_run_serves_every_step_of_the_first_run() -> None:
 
 @pytest.mark.quick
 def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> None:
-    world, north = with_operator()
-    ticket = one_use(north)
+    world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
     assert world.decide(first, (ticket,)).standing == "permitted"
     second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
@@ -59,8 +56,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
     # Each vote names what it rests on, so a stranger judges it again to the byte.
     assert all(vote.body.adverse == (first.id,) for vote in second.votes.values())
     bundle = export_bundle((second.refusal.id,), world[NORTH].holdings)
-    roots = Roots(world.genesis.id, 0, world.genesis.id, "test", START)
-    report = verify_bundle(bundle.encoded(), roots, ENGINES)
+    report = verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
     assert (report.level, report.votes_rejudged) == ("re-judged", len(second.votes))
     assert first.id in {record.id for record in bundle.records}
 
@@ -68,8 +64,7 @@ def test_a_second_run_with_a_ticket_is_refused_by_all_who_saw_the_first() -> Non
 @pytest.mark.quick
 def test_who_never_saw_the_first_run_is_too_few_for_a_second() -> None:
     """Two quorums have an honest member in common, and that one has seen both."""
-    world, north = with_operator()
-    ticket = one_use(north)
+    world, north, ticket = with_operator()
     first = north.intent("plain/a", who=WHO, run="run-1", under=ticket)
     assert world.decide(first, (ticket,), down=(SOUTH,)).standing == "permitted"
     second = world.decide(north.intent("plain/b", who=WHO, run="run-2", under=ticket), (ticket,))
@@ -79,8 +74,7 @@ def test_who_never_saw_the_first_run_is_too_few_for_a_second() -> None:
 
 
 def test_another_members_intent_under_a_ticket_takes_nothing_away() -> None:
-    world, north = with_operator()
-    ticket = one_use(north)
+    world, north, ticket = with_operator()
     foreign = world[SOUTH].intent("plain/a", run="run-of-south", under=ticket)
     for member in world.members.values():
         member.holdings.admit([foreign])
@@ -89,7 +83,7 @@ def test_another_members_intent_under_a_ticket_takes_nothing_away() -> None:
 
 
 def test_runs_under_different_tickets_have_nothing_to_do_with_each_other() -> None:
-    world, north = with_operator()
+    world, north, _ = with_operator()
     for name in ("run-1", "run-2"):
         ticket = one_use(north, purpose="care" if name == "run-1" else "")
         intent = north.intent("plain/a", who=WHO, run=name, under=ticket)
@@ -97,7 +91,7 @@ def test_runs_under_different_tickets_have_nothing_to_do_with_each_other() -> No
 
 
 def test_a_ticket_that_names_its_run_is_measured_by_that_alone() -> None:
-    world, north = with_operator()
+    world, north, _ = with_operator()
     ticket = north.ticket(WHO, ["plain/**"], run="run-1")
     intent = north.intent("plain/a", who=WHO, run="run-1")
     assert world.decide(intent, (ticket,)).standing == "permitted"
@@ -105,19 +99,23 @@ def test_a_ticket_that_names_its_run_is_measured_by_that_alone() -> None:
     assert causes(other) == [("ticket_bound", {"bound": "run", "subject": f"spiffe://{NORTH}/{WHO}"})]
 
 
+@pytest.fixture(scope="module")
+def three_runs() -> tuple[list[SignedRecord], Any]:
+    """Six intents under one ticket, and the keys that verify them."""
+    _, north, ticket = with_operator()
+    intents = [north.intent(f"plain/{n}", who=WHO, run=f"run-{n % 3}", under=ticket) for n in range(6)]
+    return intents, north.holdings.directory
+
+
 @settings(max_examples=40, deadline=None)
 @given(order=st.permutations(range(6)), forgotten=st.booleans())
 def test_whatever_came_first_every_later_run_is_known_to_be_another(
+    three_runs: tuple[list[SignedRecord], Any],
     order: list[int],
     forgotten: bool,  # noqa: FBT001  drawn, not passed by anybody
 ) -> None:
     """Also after a restart, from no more than what was told to be kept."""
-    world, north = with_operator()
-    ticket = one_use(north)
-    intents = [
-        north.intent(f"plain/{number}", who=WHO, run=f"run-{number % 3}", under=ticket) for number in range(6)
-    ]
-    directory = world[NORTH].holdings.directory
+    intents, directory = three_runs
     kept: dict[bytes, SignedRecord] = {}
     launches = Launches()
     for number in order:

@@ -12,7 +12,6 @@ from altered import bodied
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import Report, case_of, verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.tally import Undecided, permit_problem, tally
 from comity.protocol.bodies.execution import Ask, Permit, Refusal, Vote
 from comity.protocol.bodies.outcome import Obligation, union
@@ -22,14 +21,13 @@ from comity.protocol.limits import BODY_BYTES_MAX, TERMS_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import decode, encode
 from comity.protocol.writing.envelope import SignedRecord
-from stories import COLUMNS, permit_of, released, share
+from stories import COLUMNS, permit_of, released, roots_of, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
 
 
 def verified(world: World, targets: Sequence[bytes], engines: Mapping[bytes, Edition] = ENGINES) -> Report:
     bundle = export_bundle(targets, world[INSTITUTE].holdings)
-    roots = Roots(coalition=world.genesis.id, epoch_number=0, epoch=world.genesis.id, name="x", made=START)
-    return verify_bundle(bundle.encoded(), roots, engines)
+    return verify_bundle(bundle.encoded(), roots_of(world), engines)
 
 
 def codes(tracked: Any) -> set[str]:
@@ -74,24 +72,33 @@ def made_without_a_quorum(world: World) -> SignedRecord:
     return institute.actuate(thin)
 
 
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def reason_of(world: World, targets: Sequence[bytes]) -> str:
+    with pytest.raises(VerificationError) as caught:
+        verified(world, targets)
+    return caught.value.reason
+
+
 @pytest.mark.parametrize(
     ("making", "code"), [(made_late, "permit_expired"), (made_without_a_quorum, "no_quorum")]
 )
-def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(making: Any, code: str) -> None:
-    world = World()
+def test_refusal_that_rests_on_wrong_lineage_convinces_a_stranger(
+    world: World, making: Any, code: str
+) -> None:
     institute = world[INSTITUTE]
     bad = making(world)
     tracked = world.decide(institute.intent("plain/x", inputs=(bad.id,)))
     assert tracked.standing == "refused"
     assert code in codes(tracked) | {c.parameters.get("reason", "") for c in tracked.causes}
     assert verified(world, [tracked.refusal.id]).level == "re-judged"
-    with pytest.raises(VerificationError) as caught:
-        verified(world, [bad.id])
-    assert caught.value.reason == code
+    assert reason_of(world, [bad.id]) == code
 
 
-def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger() -> None:
-    world = World()
+def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger(world: World) -> None:
     institute = world[INSTITUTE]
     one, two = made(world, "one"), made(world, "two")
     for name in (NORTH, SOUTH, BOARD):
@@ -102,14 +109,11 @@ def test_refusal_that_rests_on_two_actuations_of_one_slot_convinces_a_stranger()
     report = verified(world, [tracked.refusal.id])
     assert report.level == "re-judged"
     assert report.votes_rejudged == 3
-    with pytest.raises(VerificationError) as caught:
-        verified(world, [one.id, two.id])
-    assert caught.value.reason == "slot_twice"
+    assert reason_of(world, [one.id, two.id]) == "slot_twice"
 
 
-def test_two_actuations_of_one_slot_with_another_before_them() -> None:
+def test_two_actuations_of_one_slot_with_another_before_them(world: World) -> None:
     """What voters strike no bundle lets pass: who made it, what, which partition and which generation."""
-    world = World()
     institute = world[INSTITUTE]
     first = made(world, "first")
     targets = []
@@ -120,30 +124,24 @@ def test_two_actuations_of_one_slot_with_another_before_them() -> None:
         item = msgspec.structs.replace(group.items[0], previous=previous)
         groups = (msgspec.structs.replace(group, items=(item,)),)
         targets.append(institute.actuate(permit_of(world, institute.intent(groups=groups, run=run))).id)
-    with pytest.raises(VerificationError) as caught:
-        verified(world, targets)
-    assert caught.value.reason == "slot_twice"
+    assert reason_of(world, targets) == "slot_twice"
     for name in (NORTH, SOUTH, BOARD):
         share(world, INSTITUTE, name)
     assert world.decide(institute.intent("plain/x", inputs=(targets[0],))).standing == "refused"
 
 
-def test_claimed_input_is_checked_though_the_actuation_does_not_name_it() -> None:
+def test_claimed_input_is_checked_though_the_actuation_does_not_name_it(world: World) -> None:
     """Who names fewer inputs than were claimed hides none from a stranger."""
-    world = World()
     institute = world[INSTITUTE]
     source = made(world, "source")
     permit = permit_of(world, institute.intent("plain/x", inputs=(source.id,)))
     record = institute.actuate(permit, inputs=())
     twin = made(world, "twin")
     assert verified(world, [record.id]).votes_rejudged == 6
-    with pytest.raises(VerificationError) as caught:
-        verified(world, [record.id, twin.id])
-    assert caught.value.reason == "slot_twice"
+    assert reason_of(world, [record.id, twin.id]) == "slot_twice"
 
 
-def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do() -> None:
-    world = World()
+def test_intent_that_its_own_ask_relies_on_is_judged_as_voters_do(world: World) -> None:
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
     vote = tracked.votes[NORTH]
@@ -184,9 +182,8 @@ def test_decision_that_obliges_to_more_than_can_be_recorded(count: int) -> None:
         assert verified(world, [record.id]).level == "re-judged"
 
 
-def test_votes_that_oblige_to_more_together_than_can_be_recorded() -> None:
+def test_votes_that_oblige_to_more_together_than_can_be_recorded(world: World) -> None:
     """Each has room for its own; a claim that has none for those of all is no permit, and the cause is told."""
-    world = World()
     institute = world[INSTITUTE]
     tracked = world.decide(institute.intent("plain/x"))
     votes = []
@@ -212,9 +209,8 @@ def test_votes_that_oblige_to_more_together_than_can_be_recorded() -> None:
     assert problem.cause.code == "classes_many"
 
 
-def test_consent_that_a_voter_adds_bounds_its_vote() -> None:
+def test_consent_that_a_voter_adds_bounds_its_vote(world: World) -> None:
     """A newer policy that only voters hold ends the vote where its consent ends."""
-    world = World()
     institute, south = world[INSTITUTE], world[SOUTH]
     source = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -236,8 +232,9 @@ def test_consent_that_a_voter_adds_bounds_its_vote() -> None:
         ("refusal", "votes", Refusal),
     ],
 )
-def test_ids_out_of_order_or_twice_are_unreadable(kind: str, field: str, form: type[Any]) -> None:
-    world = World()
+def test_ids_out_of_order_or_twice_are_unreadable(
+    world: World, kind: str, field: str, form: type[Any]
+) -> None:
     institute = world[INSTITUTE]
     permitted = world.decide(institute.intent("plain/x"))
     refused = world.decide(institute.intent("forbidden/x"))

@@ -10,13 +10,12 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Observation, Transition
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, RELIED_MAX
 from comity.protocol.writing.envelope import SignedRecord
-from stories import permit_of, share
+from stories import permit_of, roots_of, share
 from world import ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, Organization, World, policy_body
 
 MANY = 2 * ADVERSE_PER_SUBJECT_MAX + 8
@@ -187,8 +186,7 @@ def test_a_stranger_has_the_credentials_of_all_intents_that_an_ask_relies_on() -
     made = north.actuate(permit)
     data = export_bundle((made.id,), north.holdings)
     assert credential.id in {record.id for record in data.records}
-    roots = Roots(world.genesis.id, 0, world.genesis.id, "x", START)
-    assert verify_bundle(data.encoded(), roots, ENGINES).level == "re-judged"
+    assert verify_bundle(data.encoded(), roots_of(world), ENGINES).level == "re-judged"
 
 
 def test_a_voter_without_the_credential_of_an_intent_that_is_relied_on_declines() -> None:

@@ -17,7 +17,6 @@ from comity.attestation.authority.waiting_records import (
 )
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement import judge as judgement_module
 from comity.attestation.judgement import tally as tally_module
 from comity.attestation.judgement.lineage import read_input
@@ -33,7 +32,7 @@ from comity.protocol.errors import VerificationError
 from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
 from comity.protocol.writing.envelope import SignedRecord, assemble
 from comity.protocol.writing.identifiers import sha256
-from stories import permit_of
+from stories import permit_of, roots_of
 from world import BOARD, COLUMNS, ENGINES, FOUR, NORTH, SOUTH, START, World
 
 pytestmark = pytest.mark.slow
@@ -42,13 +41,15 @@ DPO = "data-protection-officer"
 THIRTEEN = tuple(sorted((*FOUR, *(f"m{number}.example" for number in range(9)))))
 
 
-def roots(world: World) -> Roots:
-    return Roots(world.genesis.id, 0, world.genesis.id, "x", START)
+@pytest.fixture
+def world() -> World:
+    return World()
 
 
-def test_an_ask_that_mentions_one_input_thousands_of_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_ask_that_mentions_one_input_thousands_of_times(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its certificate is checked once for the judgement, not once for each mention."""
-    world = World()
     north = world[NORTH]
     made = north.actuate(permit_of(world, north.intent("plain/a")))
     items = tuple(Item(generation=1, partition=str(n), inputs=(made.id,) * 64) for n in range(100))
@@ -69,12 +70,11 @@ def test_an_ask_that_mentions_one_input_thousands_of_times(monkeypatch: pytest.M
     assert read == [made.id] * len(FOUR)
 
 
-def test_a_vote_that_names_an_intent_as_its_ask() -> None:
+def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
     """A stranger's bundle of it is refused with a reason."""
-    world = World()
     north = world[NORTH]
     permit = permit_of(world, north.intent("plain/a"))
-    vote = north.holdings.get(permit_body(north, permit).votes[0])
+    vote = north.holdings.get(north.holdings.get(permit.id).body.votes[0])
     assert vote is not None
     ask, intent = vote.body.ask, vote.body.intent
     for changes in ({"ask": intent}, {"intent": ask}, {"ask": vote.authority}, {"intent": vote.authority}):
@@ -83,13 +83,7 @@ def test_a_vote_that_names_an_intent_as_its_ask() -> None:
         north.holdings.admit([spliced])
         bundle = export_bundle((spliced.id,), north.holdings).encoded()
         with pytest.raises(VerificationError, match=r"vote_wrong|record_missing"):
-            verify_bundle(bundle, roots(world), ENGINES)
-
-
-def permit_body(organization: Any, permit: SignedRecord) -> Any:
-    held = organization.holdings.get(permit.id)
-    assert held is not None
-    return held.body
+            verify_bundle(bundle, roots_of(world), ENGINES)
 
 
 @pytest.mark.parametrize(
@@ -116,12 +110,11 @@ def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.Mo
     assert {cause.code for cause in tracked.causes} == {"vote_large"}
     assert tracked.refusal is not None
     bundle = export_bundle((tracked.refusal.id,), north.holdings).encoded()
-    assert verify_bundle(bundle, roots(world), ENGINES).level == "re-judged"
+    assert verify_bundle(bundle, roots_of(world), ENGINES).level == "re-judged"
 
 
-def test_columns_that_policy_classes_and_an_intent_does_not_declare() -> None:
+def test_columns_that_policy_classes_and_an_intent_does_not_declare(world: World) -> None:
     """Which columns may be written is not evaded by naming none."""
-    world = World()
     north = world[NORTH]
     tracked = world.decide(north.intent("released", columns=(), purpose="survival_study"))
     assert tracked.standing == "refused"
@@ -171,8 +164,7 @@ def test_reference_values_of_one_member_crowd_nothing_out_of_an_ask() -> None:
         assert approved(world, flood) == quiet == "permitted"
 
 
-def test_approvals_of_one_member_crowd_no_other_out_of_an_ask() -> None:
-    world = World()
+def test_approvals_of_one_member_crowd_no_other_out_of_an_ask(world: World) -> None:
     south = world[SOUTH]
     north_intent = world[NORTH].intent("pooled")
     body = Observation(salt=NO_SALT, claim="approval", shown=north_intent.header.body.digest)
@@ -184,9 +176,8 @@ def test_approvals_of_one_member_crowd_no_other_out_of_an_ask() -> None:
     assert approved(world, flood) == "permitted"
 
 
-def test_worthless_approvals_of_a_liar_say_little_in_honest_votes() -> None:
+def test_worthless_approvals_of_a_liar_say_little_in_honest_votes(world: World) -> None:
     """They are noted where something waits for approvals, once for each member, and never where nothing does."""
-    world = World()
     north, south = world[NORTH], world[SOUTH]
     waiting = north.intent("pooled")
     right = north.intent(*[f"plain/a{n}" for n in range(10)], columns=COLUMNS, purpose="survival_study")
@@ -261,8 +252,7 @@ def orphan(world: World, number: int, size: int = 10) -> SignedRecord:
     return stray.write("ask", msgspec.structs.replace(ask, relied=relied), START)
 
 
-def test_a_peer_fills_no_other_peers_place_for_what_waits() -> None:
-    world = World()
+def test_a_peer_fills_no_other_peers_place_for_what_waits(world: World) -> None:
     parking = WaitingRecords()
     honest = orphan(world, 0)
     parking.park(honest, "honest", sha256(b"0"))
@@ -280,9 +270,8 @@ def test_a_peer_fills_no_other_peers_place_for_what_waits() -> None:
     assert len(parking.unpark(sha256(b"0"))) == SOURCES_MAX
 
 
-def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place() -> None:
+def test_a_copy_with_a_wrong_signature_takes_no_good_ones_place(world: World) -> None:
     """An id says nothing of signatures: what waits is the copy, and the good one verifies when its time comes."""
-    world = World()
     north = world[NORTH]
     leaf = north.credential("operator/late", kind="person")
     spoken = north.credential("operator/below", under="operator/late", kind="person")

@@ -9,8 +9,7 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.tally import vote_problem
-from comity.attestation.machines.requester import NEWS_GAP_S, NewsArrived, SendAsk
+from comity.attestation.machines.requester import NEWS_GAP_S, IntentFiled, NewsArrived, SendAsk, VoteArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.governance import ReferenceValues
@@ -34,17 +33,13 @@ def lying(world: World, name: str, lie: Lie) -> None:
         for effect in honest(now, event):
             if isinstance(effect, SendVote):
                 body: Any = decode_body(effect.vote)
-                said.append(SendVote(effect.ask, _signed(organization, lie(body), now)))
+                vote = organization.node.write("vote", lie(body), at=now, subject=(body.intent,))
+                said.append(SendVote(effect.ask, vote))
             else:
                 said.append(effect)
         return tuple(said)
 
     organization.voter.handle = handle
-
-
-def _signed(organization: Any, body: Vote, now: int) -> SignedRecord:
-    record: SignedRecord = organization.node.write("vote", body, at=now, subject=(body.intent,))
-    return record
 
 
 def judged(**changes: Any) -> Lie:
@@ -82,25 +77,6 @@ def test_a_vote_whose_end_is_a_lie(expires: int) -> None:
     assert SOUTH not in {
         vote.member for i in tracked.permit.body.votes if (vote := holdings.get(i)) is not None
     }
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("expires", "code"),
-    [(START, "vote_wrong"), (START + 1, None), (START + LEASE_S, None), (START + LEASE_S + 1, "vote_wrong")],
-)
-def test_the_end_of_a_vote_lies_within_the_lease(expires: int, code: str | None) -> None:
-    world = World()
-    north = world[NORTH]
-    tracked = world.decide(north.intent("plain/x"))
-    assert tracked.ask is not None
-    vote = tracked.votes[NORTH]
-    record = _signed(north, msgspec.structs.replace(vote.body, expires=expires), START)
-    north.holdings.admit([record])
-    held = north.holdings.get(record.id)
-    assert held is not None
-    problem = vote_problem(held, tracked.ask.id, tracked.intent, START, north.holdings.epoch)
-    assert (problem.cause.code if problem else None) == code
 
 
 @pytest.mark.mostly_slow(9)
@@ -147,8 +123,6 @@ def test_a_quorum_that_agrees_is_enough() -> None:
 
 def carried_in_order(world: World, intent: SignedRecord, order: list[str]) -> list[str]:
     """File an intent and deliver the members' votes one by one. Returns the standing after each."""
-    from comity.attestation.machines.requester import IntentFiled, VoteArrived
-
     requester = world[intent.header.member].requester
     effects = requester.handle(START, IntentFiled(intent))
     (asked,) = [effect for effect in effects if isinstance(effect, SendAsk)]

@@ -10,7 +10,6 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.bundles import offline as offline_module
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.machines.cases import adverse_to
 from comity.attestation.policy.rules import compile_rules
@@ -20,7 +19,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, OWNER_RULES_BYTES_MAX
 from comity.protocol.writing.envelope import SignedRecord
-from stories import permit_of, released, share
+from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, policy_body
 
 
@@ -60,6 +59,16 @@ def failed(author: Author, subject: bytes, at: int = START, number: int = 0) -> 
     return author.write("observation", body, at, subject=(subject,), outcome="failed")
 
 
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+@pytest.fixture
+def read() -> Read:
+    return Read()
+
+
 # Who may report
 
 
@@ -74,14 +83,12 @@ def failed(author: Author, subject: bytes, at: int = START, number: int = 0) -> 
         {"classes": ("unpublished",)},
     ],
 )
-def test_agent_that_reports_beyond_its_credential(bounds: dict[str, Any]) -> None:
-    read = Read()
+def test_agent_that_reports_beyond_its_credential(read: Read, bounds: dict[str, Any]) -> None:
     read.world.tell(failed(read.agent(**bounds), read.made.id))
     assert read.standing() == "permitted"
 
 
-def test_agent_that_widens_its_own_credential_to_report() -> None:
-    read = Read()
+def test_agent_that_widens_its_own_credential_to_report(read: Read) -> None:
     read.agent(assets=(f"{NORTH}/plain/another",))
     read.world.tell(
         read.north.credential("agent/b", under="agent/a", actions=("observe",), delegations=0, kind="agent")
@@ -93,9 +100,10 @@ def test_agent_that_widens_its_own_credential_to_report() -> None:
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize("actions", [("observe",), ("materialize",), ("approve", "observe")])
 @pytest.mark.parametrize("kind", ["observation", "verification"])
-def test_agent_that_reports_within_its_credential_is_heard(kind: str, actions: tuple[str, ...]) -> None:
+def test_agent_that_reports_within_its_credential_is_heard(
+    read: Read, kind: str, actions: tuple[str, ...]
+) -> None:
     """And whoever judges again hears the same."""
-    read = Read()
     agent = read.agent(actions=actions)
     if kind == "observation":
         said = failed(agent, read.made.id)
@@ -114,13 +122,11 @@ def test_agent_that_reports_within_its_credential_is_heard(kind: str, actions: t
 def rejudged(world: World, tracked: Any) -> None:
     certificate = tracked.refusal or tracked.permit
     bundle = export_bundle((certificate.id,), world[INSTITUTE].holdings).encoded()
-    roots = Roots(world.genesis.id, 0, world.genesis.id, "x", START)
-    assert verify_bundle(bundle, roots, ENGINES).level == "re-judged"
+    assert verify_bundle(bundle, roots_of(world), ENGINES).level == "re-judged"
 
 
 @pytest.mark.parametrize("sort", ["owner", "node"])
-def test_organization_and_node_report_as_ever(sort: str) -> None:
-    read = Read()
+def test_organization_and_node_report_as_ever(read: Read, sort: str) -> None:
     read.world.tell(failed(getattr(read.north, sort), read.made.id))
     assert read.standing() == "refused"
 
@@ -133,8 +139,7 @@ def test_agent_that_reports_against_an_intent_covers_all_that_it_would_make() ->
         assert read.world.decide(intent).standing == standing
 
 
-def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key() -> None:
-    world = World()
+def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key(world: World) -> None:
     north, board = world[NORTH], world[BOARD]
     world.tell(
         board.credential(
@@ -155,9 +160,8 @@ def test_person_that_takes_its_own_approval_back_needs_no_more_than_its_key() ->
 # What is taken back
 
 
-def test_report_of_an_agent_whose_credential_was_revoked() -> None:
+def test_report_of_an_agent_whose_credential_was_revoked(read: Read) -> None:
     """Nothing that a lost key says, before or after, holds up what was made; its organization says it once."""
-    read = Read()
     agent = read.agent()
     read.world.tell(failed(agent, read.made.id))
     assert read.standing() == "refused"
@@ -170,8 +174,7 @@ def test_report_of_an_agent_whose_credential_was_revoked() -> None:
     rejudged(read.world, tracked)
 
 
-def test_report_of_an_agent_whose_delegator_was_revoked() -> None:
-    read = Read()
+def test_report_of_an_agent_whose_delegator_was_revoked(read: Read) -> None:
     read.agent(delegations=2)
     read.world.tell(
         read.north.credential("agent/b", under="agent/a", actions=("observe",), delegations=1, kind="agent")
@@ -185,8 +188,7 @@ def test_report_of_an_agent_whose_delegator_was_revoked() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["owner", "itself"])
 @pytest.mark.parametrize("sort", ["owner", "node", "agent"])
-def test_report_that_was_taken_back_bars_nothing(sort: str, by: str) -> None:
-    read = Read()
+def test_report_that_was_taken_back_bars_nothing(read: Read, sort: str, by: str) -> None:
     author = read.agent() if sort == "agent" else getattr(read.north, sort)
     said = failed(author, read.made.id)
     read.world.tell(said)
@@ -197,8 +199,7 @@ def test_report_that_was_taken_back_bars_nothing(sort: str, by: str) -> None:
     rejudged(read.world, tracked)
 
 
-def test_report_that_somebody_else_takes_back_stands() -> None:
-    read = Read()
+def test_report_that_somebody_else_takes_back_stands(read: Read) -> None:
     other = read.north.credential("operator/other", actions=("observe",))
     read.world.tell(other)
     said = failed(read.north.node, read.made.id)
@@ -216,9 +217,8 @@ def test_report_that_somebody_else_takes_back_stands() -> None:
 
 
 @pytest.mark.slow
-def test_flood_of_reports_by_who_is_entitled_to_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flood_of_reports_by_who_is_entitled_to_nothing(read: Read, monkeypatch: pytest.MonkeyPatch) -> None:
     """A decision looks at a bounded number of them, however many are held."""
-    read = Read()
     liar = read.world[SOUTH]
     flood = [failed(liar.node, read.made.id, number=n + 1) for n in range(3 * ADVERSE_PER_SUBJECT_MAX)]
     read.world.tell(*flood)
@@ -238,8 +238,7 @@ def test_flood_of_reports_by_who_is_entitled_to_nothing(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives() -> None:
-    read = Read()
+def test_flood_of_reports_is_cut_alike_in_whatever_order_it_arrives(read: Read) -> None:
     flood = [failed(read.north.node, read.made.id, number=n + 1) for n in range(ADVERSE_PER_SUBJECT_MAX + 40)]
     flood += [failed(read.north.owner, read.made.id, number=n + 1) for n in range(9)]
     read.world.tell(*flood, only=[INSTITUTE])
@@ -257,9 +256,8 @@ def consenting(member: Organization, name: str, number: int, *consents: Consent)
     return member.owner.write("owner_policy", body, START - 400, name=name, number=number)
 
 
-def test_consent_that_is_withdrawn_under_another_name() -> None:
+def test_consent_that_is_withdrawn_under_another_name(world: World) -> None:
     """An owner policy has one name, so a number says which of two is the newer."""
-    world = World()
     south, institute = world[SOUTH], world[INSTITUTE]
     made = released(world, SOUTH)
     share(world, SOUTH, INSTITUTE)
@@ -274,9 +272,8 @@ def test_consent_that_is_withdrawn_under_another_name() -> None:
     assert world.decide(intent, down=(SOUTH,)).standing == "deferred"
 
 
-def test_rules_of_an_owner_that_occupy_everybody() -> None:
+def test_rules_of_an_owner_that_occupy_everybody(world: World) -> None:
     """They are bounded in bytes, and so is what each arrival costs everybody."""
-    world = World()
     south = world[SOUTH]
     head = '@id("ok") permit(principal, action, resource); // '
     right = south.owner_policy(rules=head + "x" * (OWNER_RULES_BYTES_MAX - len(head)))
@@ -286,8 +283,9 @@ def test_rules_of_an_owner_that_occupy_everybody() -> None:
             south.owner_policy(2, rules=head + beyond)
 
 
-def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     compiled: list[str] = []
 
     def counted(text: str) -> Any:
@@ -301,8 +299,9 @@ def test_bundles_of_rules_that_no_epoch_names_are_compiled_by_nobody(monkeypatch
     assert world.decide(world[NORTH].intent("plain/a")).standing == "permitted"
 
 
-def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     compiled: list[bytes] = []
     monkeypatch.setattr(offline_module, "require_rules", lambda record: compiled.append(record.id))
     monkeypatch.setattr(holdings_module, "require_rules", lambda record: compiled.append(record.id))
@@ -310,22 +309,19 @@ def test_rules_that_no_target_depends_on_are_compiled_by_no_reader(monkeypatch: 
     bundle = Bundle(
         world.genesis.id, (policies[0].id,), (world.genesis,), tuple(sorted(policies, key=lambda r: r.id))
     )
-    roots = Roots(world.genesis.id, 0, world.genesis.id, "x", START)
     with pytest.raises(VerificationError, match="record_foreign"):
-        verify_bundle(bundle.encoded(), roots, ENGINES)
+        verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
     assert compiled == []
     alone = Bundle(world.genesis.id, (policies[0].id,), (world.genesis,), (policies[0],))
-    assert verify_bundle(alone.encoded(), roots, ENGINES).records == 1
+    assert verify_bundle(alone.encoded(), roots_of(world), ENGINES).records == 1
     assert compiled == [policies[0].id]
 
 
-def test_rules_that_do_not_compile_are_found_by_a_reader() -> None:
-    world = World()
+def test_rules_that_do_not_compile_are_found_by_a_reader(world: World) -> None:
     broken = world[SOUTH].owner_policy(rules="nonsense")
     bundle = Bundle(world.genesis.id, (broken.id,), (world.genesis,), (broken,))
-    roots = Roots(world.genesis.id, 0, world.genesis.id, "x", START)
     with pytest.raises(VerificationError, match="record_unreadable"):
-        verify_bundle(bundle.encoded(), roots, ENGINES)
+        verify_bundle(bundle.encoded(), roots_of(world), ENGINES)
 
 
 # In which characters
@@ -334,9 +330,8 @@ def test_rules_that_do_not_compile_are_found_by_a_reader() -> None:
 @pytest.mark.parametrize(
     "partition", ["2024\x1b[2K\x1b[1A re-judged", "a\nb", "\x9b2J", "abc\u202edef", "\u2066x"]
 )
-def test_partition_that_rewrites_a_terminal(partition: str) -> None:
+def test_partition_that_rewrites_a_terminal(world: World, partition: str) -> None:
     """What people see beside their own words cannot write over them: nobody holds such a record."""
-    world = World()
     north = world[NORTH]
     said_in: tuple[dict[str, Any], ...] = (
         {"partition": partition},
@@ -355,8 +350,7 @@ def test_partition_that_rewrites_a_terminal(partition: str) -> None:
         assert world[SOUTH].holdings.admit([said]).rejected
 
 
-def test_partitions_in_any_script_are_admitted() -> None:
-    world = World()
+def test_partitions_in_any_script_are_admitted(world: World) -> None:
     north = world[NORTH]
     for partition in ("Übersicht 2024", "患者", "مريض", "a\u200db"):
         group = ItemClass(asset=f"{NORTH}/plain/a", items=(Item(generation=1, partition=partition),))
