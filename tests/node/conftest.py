@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 import structlog
 
+from api_calls import solo
 from comity.node.api import step_requests
-from houses import short_folder
+from houses import RunningHouse, short_folder
 
 
 @pytest.fixture
@@ -17,6 +18,13 @@ def place() -> Iterator[Path]:
     """A folder whose path is short enough for the sockets in it."""
     with short_folder() as folder:
         yield folder
+
+
+@pytest.fixture
+async def house(place: Path) -> AsyncIterator[RunningHouse]:
+    """The running node of a coalition of one, with a credential for automation."""
+    async with solo(place) as running:
+        yield running
 
 
 @pytest.fixture(autouse=True)

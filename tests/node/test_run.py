@@ -6,7 +6,7 @@ import contextlib
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,13 +20,16 @@ from api_calls import equip, make, step, submit
 from comity.gossip.transport import Handler
 from comity.node import upkeep
 from comity.node.api.http_server import open_socket
+from comity.node.client.forms import OutputForm
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.core import service
 from comity.node.core.service import Service
-from comity.node.home.home import NODE_KEY, Home
+from comity.node.home.home import Home
 from comity.node.opening import HomeContents, build_core, read_home_contents
+from comity.node.run import libp2p_transport
+from comity.node.signing.publications import owner_policy_record
 from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import Readiness
 from comity.node.upkeep import Upkeep
@@ -39,7 +42,9 @@ from houses import (
     RunningHouse,
     Street,
     card_of,
+    draft,
     found,
+    hand_of,
     inhabited,
     make_member,
     sign,
@@ -52,6 +57,11 @@ from waiting import Wait
 from world import NORTH, SOUTH, World
 
 SOLO = (NORTH,)
+
+
+@pytest.fixture
+def home(place: Path) -> Home:
+    return found(place, SOLO)[NORTH]
 
 
 async def begin(home: Home, **options: Any) -> None:
@@ -74,30 +84,20 @@ async def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
 
 
 async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None:
-    from houses import draft
-
     homes = [make_member(place, member) for member in (NORTH, SOUTH)]
     write_coalition(homes[0].coalition, sign(draft(homes), homes[0]))
     with pytest.raises(ConfigError, match="not founded yet"):
         await begin(homes[0])
 
 
-async def test_keys_that_others_can_read_are_refused(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
-    home.key(NODE_KEY).chmod(0o640)
-    with pytest.raises(ConfigError, match="chmod 600"):
+@pytest.mark.parametrize(("name", "mode", "cure"), [("keys/node.pem", 0o640, "600"), ("", 0o755, "700")])
+def test_a_key_or_a_home_that_others_can_read_is_refused(home: Home, name: str, mode: int, cure: str) -> None:
+    (home.path / name).chmod(mode)
+    with pytest.raises(ConfigError, match=f"chmod {cure}"):
         read_home_contents(home)
 
 
-async def test_a_home_that_others_can_look_into_is_refused(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
-    home.path.chmod(0o755)
-    with pytest.raises(ConfigError, match="chmod 700"):
-        read_home_contents(home)
-
-
-async def test_a_key_without_certificate_says_who_has_to_sign(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_key_without_certificate_says_who_has_to_sign(home: Home) -> None:
     file = read_coalition(home.coalition)
     write_coalition(
         home.coalition,
@@ -108,8 +108,7 @@ async def test_a_key_without_certificate_says_who_has_to_sign(place: Path) -> No
 
 
 @pytest.mark.parametrize("wrong", [-400 * DAY_S, 400 * DAY_S])
-async def test_a_wrong_clock_is_said(place: Path, wrong: int) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_wrong_clock_is_said(home: Home, wrong: int) -> None:
     with pytest.raises(ConfigError, match="by this machine's clock"):
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
@@ -124,8 +123,7 @@ async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
-async def test_one_process_holds_a_store(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_one_process_holds_a_store(home: Home) -> None:
     async with street() as here:
         await here.start(home)
         with pytest.raises(StoreError, match="in use by process"), capture_logs() as logged:
@@ -134,19 +132,13 @@ async def test_one_process_holds_a_store(place: Path) -> None:
         assert "node_stopped" not in {line["event"] for line in logged}
 
 
-async def test_a_socket_that_answers_is_not_taken(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
-    listener = open_socket(home.socket)
-    try:
-        with pytest.raises(ConfigError, match="already listens on"):
-            await begin(home)
-    finally:
-        listener.close()
+async def test_a_socket_that_answers_is_not_taken(home: Home) -> None:
+    with contextlib.closing(open_socket(home.socket)), pytest.raises(ConfigError, match="already listens on"):
+        await begin(home)
 
 
 @pytest.mark.slow
-async def test_a_socket_that_was_left_behind_is_replaced(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_socket_that_was_left_behind_is_replaced(home: Home) -> None:
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(home.socket))
     left.close()
@@ -155,29 +147,18 @@ async def test_a_socket_that_was_left_behind_is_replaced(place: Path) -> None:
         assert (await house.until(lambda status: True))["member"] == NORTH
 
 
-async def test_a_file_in_the_place_of_the_socket_is_not_removed(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_file_in_the_place_of_the_socket_is_not_removed(home: Home) -> None:
     home.socket.write_text("precious")
     with pytest.raises(ConfigError, match="is not a socket"):
         await begin(home)
     assert home.socket.read_text() == "precious"
 
 
-async def test_a_port_in_use_ends_the_node_with_a_sentence(place: Path) -> None:
-    from comity.node.run import libp2p_transport
-
-    home = found(place, SOLO)[NORTH]
-    taken = socket.socket()
-    taken.bind(("127.0.0.1", 0))
-    taken.listen()
-    port = taken.getsockname()[1]
-    text = home.config.read_text()
-    home.config.write_text(text.replace("/tcp/0", f"/tcp/{port}"))
-    try:
+async def test_a_port_in_use_ends_the_node_with_a_sentence(home: Home) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        home.config.write_text(home.config.read_text().replace("/tcp/0", f"/tcp/{taken.getsockname()[1]}"))
         with pytest.raises(ConfigError, match="in use"):
             await begin(home, make_transport=libp2p_transport)
-    finally:
-        taken.close()
 
 
 class FailingStore(MemoryStore):
@@ -193,8 +174,7 @@ class FailingStore(MemoryStore):
         return super().put(records, durable=durable, own=own)
 
 
-async def test_a_node_whose_disk_fails_stops(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_node_whose_disk_fails_stops(home: Home) -> None:
     store = FailingStore()
 
     async def fail() -> None:
@@ -209,8 +189,7 @@ async def test_a_node_whose_disk_fails_stops(place: Path) -> None:
     assert excinfo.group_contains(StoreError, match="the disk failed")
 
 
-async def test_a_side_file_that_cannot_be_written_ends_no_node(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
+async def test_a_side_file_that_cannot_be_written_ends_no_node(home: Home) -> None:
     home.governed.mkdir()
     home.proposals.write_text("a file in the place of the folder")
     with capture_logs() as lines:
@@ -273,10 +252,9 @@ def addresses_in(home: Home, member: str) -> tuple[str, ...]:
 
 
 async def test_a_disk_that_fails_during_maintenance_is_logged(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+    home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An idle node meets a full disk there. Its runbook looks for `store_failed`."""
-    home = found(place, SOLO)[NORTH]
 
     class Full(MemoryStore):
         def maintain(self) -> None:
@@ -296,9 +274,6 @@ async def test_a_disk_that_fails_during_maintenance_is_logged(
 
 async def provoke(house: RunningHouse) -> None:
     """Hand in a record that has to be stored; the answer does not matter."""
-    from comity.node.signing.publications import owner_policy_record
-    from houses import hand_of
-
     author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
     record = owner_policy_record(author, ["*=live"], None)
 
@@ -323,27 +298,16 @@ async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
         await begin(one)
 
 
-def store_counting(opened: list[Store]) -> Callable[[Path], Store]:
-    def make(path: Path) -> Store:
-        store = Store(path)
-        opened.append(store)
-        return store
-
-    return make
-
-
 @pytest.mark.slow
-async def test_the_store_is_given_back_however_a_node_ends(place: Path) -> None:
-    home = found(place, SOLO)[NORTH]
-
+async def test_the_store_is_given_back_however_a_node_ends(home: Home) -> None:
     def broken(house: HomeContents, handler: Handler) -> LocalTransport:
         raise ConfigError("no road")
 
     with pytest.raises(ConfigError, match="no road"):
         await begin(home, make_transport=broken)
     # Nobody holds the lock any more.
-    opened: list[Store] = []
-    await begin(home, make_store=store_counting(opened))
+    opened: list[Path] = []
+    await begin(home, make_store=lambda path: opened.append(path) or Store(path))
     assert len(opened) == 1
 
 
@@ -401,28 +365,12 @@ async def test_a_node_goes_on_where_it_was(place: Path) -> None:
 
 
 async def restart_and_compare(here: Street, homes: dict[str, Home]) -> None:
-    from comity.node.client.forms import OutputForm, StepForm
-    from comity.node.signing.credentials import CredentialOptions, sign_credential
-    from comity.protocol.writing.identifiers import sha256
-    from houses import hand_of
-
     houses = {member: await here.start(home) for member, home in homes.items()}
     north = houses[NORTH]
     for house in houses.values():
         await house.meets(4)
-    record, _ = sign_credential(
-        hand_of(homes[NORTH]), CredentialOptions("node/n1", "automation", ("agent",), node_key=True)
-    )
-    await north.ask(lambda client: client.submit_record(record.encoded()), "operator")
-    form = StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step="pooled",
-        job="study",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm("pooled")],
-        wait_s=DEADLINE_S,
-    )
+    await equip(north, classes=("agent",))
+    form = step("pooled", outputs=[OutputForm("pooled")], wait_s=DEADLINE_S)
     deferred = await north.ask(lambda client: client.submit_step(replace(form, wait_s=0.5)))
     intent, wait = deferred.intent, Wait(DEADLINE_S)
     while deferred.outcome == "held":

@@ -51,6 +51,7 @@ from comity.node.client.governance_forms import (
 )
 from comity.node.home.home import Home
 from comity.node.telemetry.log_lines import configure_log
+from houses import RunningHouse
 
 
 def raw(home: Home, request: bytes) -> tuple[int, dict[str, Any]]:
@@ -211,123 +212,94 @@ FORMS = {
     "/v1/proposals": ProposalForm(""),
     "/v1/proposals/withdrawals": DeclineForm(CODE),
     "/v1/invitations": {"key": CODE, "until": 0},
-    "/v1/page-links": {},
-    "/v1/checkpoints": {},
-    "/v1/code": {},
-    "/v1/code/files": {},
     "/v1/fetches": {"ids": []},
-    "/v1/agent-calls": {},
-    "/v1/subject-keys": {},
-    "/v1/values": {},
-    "/v1/table-reads": {},
-    "/v1/challenges": {},
-    "/v1/evidence": {},
-    "/v1/subject-indexes": {},
-    "/v1/keys": {},
-    "/v1/deletions": {},
-    "/v1/questions": {},
-    "/v1/site-answers": {},
-    "/v1/pooled": {},
-    "/v1/offers": {},
-    "/v1/offer-changes": {},
-    "/v1/sealed-versions": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),
 }
 
 
 @pytest.mark.slow
-async def test_every_route_has_its_roles_and_no_others(place: Path) -> None:
+async def test_every_route_has_its_roles_and_no_others(house: RunningHouse) -> None:
     allowed = {
         **dict.fromkeys(BRIDGE, ("bridge",)),
         **dict.fromkeys(READER, ("reader", "operator")),
         **dict.fromkeys(OPERATOR, ("operator",)),
     }
-    async with solo(place) as house:
-        for (method, path), roles in allowed.items():
-            body = msgspec.json.encode(FORMS[path]) if method == "POST" else b""
-            for role in ("bridge", "operator", "reader"):
-                sent = request(
-                    method, path, token_of(house.home, role), body, "Content-Type: application/json"
-                )
-                status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
-                assert (status == 403) == (role not in roles), (method, path, role, problem)
-                assert role in roles or problem["code"] == "role_forbidden"
+    for (method, path), roles in allowed.items():
+        body = msgspec.json.encode(FORMS.get(path, {})) if method == "POST" else b""
+        for role in ("bridge", "operator", "reader"):
+            sent = request(method, path, token_of(house.home, role), body, "Content-Type: application/json")
+            status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
+            assert (status == 403) == (role not in roles), (method, path, role, problem)
+            assert role in roles or problem["code"] == "role_forbidden"
 
 
 @pytest.mark.slow
-async def test_who_has_no_token_learns_nothing(place: Path) -> None:
-    async with solo(place) as house:
-        for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
-            for token in ("", "x" * 43, token_of(house.home, "reader")[:-1]):
-                status, problem = await trio.to_thread.run_sync(raw, house.home, request("GET", path, token))
-                assert (status, problem["code"]) == (401, "token_wrong")
+async def test_who_has_no_token_learns_nothing(house: RunningHouse) -> None:
+    for path in ("/v1/status", "/openapi.json", "/v1/nothing", "/"):
+        for token in ("", "x" * 43, token_of(house.home, "reader")[:-1]):
+            status, problem = await trio.to_thread.run_sync(raw, house.home, request("GET", path, token))
+            assert (status, problem["code"]) == (401, "token_wrong")
 
 
-async def test_a_token_is_sent_as_a_bearer_token(place: Path) -> None:
-    async with solo(place) as house:
-        token = token_of(house.home, "reader")
-        for scheme, status in (("Bearer ", 200), ("Basic ", 401), ("", 401)):
-            sent = request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
-            assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == status
-
-
-@pytest.mark.slow
-async def test_the_client_tells_a_wrong_token_from_a_wrong_role(place: Path) -> None:
-    async with solo(place) as house:
-        stranger = NodeClient(house.home.socket, "x" * 43)
-        with pytest.raises(TokenWrongError):
-            await trio.to_thread.run_sync(stranger.status)
-        with pytest.raises(RoleForbiddenError):
-            await house.ask(lambda client: client.status(), "bridge")
+async def test_a_token_is_sent_as_a_bearer_token(house: RunningHouse) -> None:
+    token = token_of(house.home, "reader")
+    for scheme, status in (("Bearer ", 200), ("Basic ", 401), ("", 401)):
+        sent = request("GET", "/v1/status", "", b"", f"Authorization: {scheme}{token}")
+        assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == status
 
 
 @pytest.mark.slow
-async def test_a_token_is_asked_for_before_a_body_is_read(place: Path) -> None:
-    async with solo(place) as house:
-        sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
-        assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
+async def test_the_client_tells_a_wrong_token_from_a_wrong_role(house: RunningHouse) -> None:
+    stranger = NodeClient(house.home.socket, "x" * 43)
+    with pytest.raises(TokenWrongError):
+        await trio.to_thread.run_sync(stranger.status)
+    with pytest.raises(RoleForbiddenError):
+        await house.ask(lambda client: client.status(), "bridge")
+
+
+@pytest.mark.slow
+async def test_a_token_is_asked_for_before_a_body_is_read(house: RunningHouse) -> None:
+    sent = request("POST", "/v1/steps", "", b"", f"Content-Length: {10 * BODY_BYTES_MAX}")
+    assert (await trio.to_thread.run_sync(raw, house.home, sent))[0] == 401
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chunked", [False, True])
-async def test_a_body_is_bounded(place: Path, *, chunked: bool) -> None:
-    async with solo(place) as house:
-        token = token_of(house.home, "bridge")
-        if chunked:
-            chunk = b"100000\r\n" + b" " * 0x100000 + b"\r\n"
-            sent = request("POST", "/v1/steps", token, chunk * 5 + b"0\r\n\r\n", "Transfer-Encoding: chunked")
-        else:
-            sent = request("POST", "/v1/steps", token, b" " * (BODY_BYTES_MAX + 1))
-        status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
-        assert (status, problem["code"]) == (413, "body_too_large")
+async def test_a_body_is_bounded(house: RunningHouse, *, chunked: bool) -> None:
+    token = token_of(house.home, "bridge")
+    if chunked:
+        chunk = b"100000\r\n" + b" " * 0x100000 + b"\r\n"
+        sent = request("POST", "/v1/steps", token, chunk * 5 + b"0\r\n\r\n", "Transfer-Encoding: chunked")
+    else:
+        sent = request("POST", "/v1/steps", token, b" " * (BODY_BYTES_MAX + 1))
+    status, problem = await trio.to_thread.run_sync(raw, house.home, sent)
+    assert (status, problem["code"]) == (413, "body_too_large")
 
 
-async def test_half_a_character_is_no_fault_of_the_node(place: Path) -> None:
+async def test_half_a_character_is_no_fault_of_the_node(house: RunningHouse) -> None:
     """An escape that JSON's grammar allows and no text can hold, in each way in which a body may bring it."""
     whole = json.dumps({"runs": ["run \U0001f600 \\ud800"]}).encode()
     half = b'{"runs": ["%s"]}'
-    async with solo(place) as house:
-        token = token_of(house.home, "bridge")
-        for body, wanted in (
-            (whole, 200),
-            (half % rb"\ud800", 422),
-            (half % rb"\uDC00\ud83d", 422),
-            (half % b"\xed\xa0\x80", 422),
-            ((half % rb"\ud800").decode().encode("utf-16-le"), 422),
-        ):
-            sent = request("POST", "/v1/launches/standings", token, body, "Content-Type: application/json")
-            status, said = await trio.to_thread.run_sync(raw, house.home, sent)
-            assert status == wanted, (body, said)
-            assert status == 200 or said["code"] == "form_invalid"
-
-
-async def test_a_body_of_no_type_is_told_which_one_is_wanted(place: Path) -> None:
-    async with solo(place) as house:
-        sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
+    token = token_of(house.home, "bridge")
+    for body, wanted in (
+        (whole, 200),
+        (half % rb"\ud800", 422),
+        (half % rb"\uDC00\ud83d", 422),
+        (half % b"\xed\xa0\x80", 422),
+        ((half % rb"\ud800").decode().encode("utf-16-le"), 422),
+    ):
+        sent = request("POST", "/v1/launches/standings", token, body, "Content-Type: application/json")
         status, said = await trio.to_thread.run_sync(raw, house.home, sent)
-        assert (status, said["code"]) == (422, "form_invalid")
-        assert "Content-Type: application/json" in said["hint"]
+        assert status == wanted, (body, said)
+        assert status == 200 or said["code"] == "form_invalid"
+
+
+async def test_a_body_of_no_type_is_told_which_one_is_wanted(house: RunningHouse) -> None:
+    sent = request("POST", "/v1/launches/standings", token_of(house.home, "bridge"), b'{"runs": []}')
+    status, said = await trio.to_thread.run_sync(raw, house.home, sent)
+    assert (status, said["code"]) == (422, "form_invalid")
+    assert "Content-Type: application/json" in said["hint"]
 
 
 async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
@@ -359,68 +331,56 @@ async def test_an_endless_body_is_given_up(autojump_clock: trio.testing.MockCloc
     assert taken <= DRAINED_BYTES_MAX // BODY_BYTES_MAX + 1
 
 
-async def test_errors_are_problems(place: Path) -> None:
-    async with solo(place) as house:
-        bridge = token_of(house.home, "bridge")
-        # What no record can say is no form either.
-        measured = {"python": "x", "platform": "y", "distributions": CODE, "code": CODE, "code_files": 1}
-        words = {
-            "orchestrator": "o",
-            "run": "r",
-            "step": "s",
-            "job": "j",
-            "code": CODE,
-            "outputs": [{"asset": "plain/a"}],
-            "inputs": [],
-        }
-        context = measured | {"distributions_count": 2**63}
-        beyond = json.dumps(words | {"context": context}).encode()
-        cases = [
-            (request("GET", "/v1/nothing", bridge), 404, "not_found"),
-            (request("DELETE", "/v1/steps", bridge), 405, "method_not_allowed"),
-            (request("POST", "/v1/steps", bridge, b"{"), 422, "form_invalid"),
-            (request("POST", "/v1/steps", bridge, b'{"run": 1}'), 422, "form_invalid"),
-            (
-                request("POST", "/v1/steps", bridge, beyond, "Content-Type: application/json"),
-                422,
-                "evidence_unwritable",
-            ),
-            (request("GET", "/v1/steps/zz", bridge), 422, "form_invalid"),
-            (request("GET", f"/v1/steps/{CODE}?wait_s=601", bridge), 422, "form_invalid"),
-            (request("GET", f"/v1/steps/{CODE}", bridge), 404, "not_found"),
-        ]
-        for sent, status, code in cases:
-            answered = await trio.to_thread.run_sync(raw, house.home, sent)
-            assert (answered[0], answered[1]["code"]) == (status, code), sent[:60]
+async def test_errors_are_problems(house: RunningHouse) -> None:
+    bridge = token_of(house.home, "bridge")
+    # What no record can say is no form either.
+    measured = {"python": "x", "platform": "y", "distributions": CODE, "code": CODE, "code_files": 1}
+    words = {
+        "orchestrator": "o",
+        "run": "r",
+        "step": "s",
+        "job": "j",
+        "code": CODE,
+        "outputs": [{"asset": "plain/a"}],
+        "inputs": [],
+    }
+    context = measured | {"distributions_count": 2**63}
+    beyond = json.dumps(words | {"context": context}).encode()
+    cases = [
+        (request("GET", "/v1/nothing", bridge), 404, "not_found"),
+        (request("DELETE", "/v1/steps", bridge), 405, "method_not_allowed"),
+        (request("POST", "/v1/steps", bridge, b"{"), 422, "form_invalid"),
+        (request("POST", "/v1/steps", bridge, b'{"run": 1}'), 422, "form_invalid"),
+        (
+            request("POST", "/v1/steps", bridge, beyond, "Content-Type: application/json"),
+            422,
+            "evidence_unwritable",
+        ),
+        (request("GET", "/v1/steps/zz", bridge), 422, "form_invalid"),
+        (request("GET", f"/v1/steps/{CODE}?wait_s=601", bridge), 422, "form_invalid"),
+        (request("GET", f"/v1/steps/{CODE}", bridge), 404, "not_found"),
+    ]
+    for sent, status, code in cases:
+        answered = await trio.to_thread.run_sync(raw, house.home, sent)
+        assert (answered[0], answered[1]["code"]) == (status, code), sent[:60]
 
 
-async def test_the_document_describes_every_route_and_form(place: Path) -> None:
-    async with solo(place) as house:
-        sent = request("GET", "/openapi.json", token_of(house.home, "reader"))
-
-        def fetch() -> Any:
-            with socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(str(house.home.socket))
-                connection.sendall(sent)
-                data = b"".join(iter(lambda: connection.recv(65_536), b""))
-            return json.loads(data.partition(b"\r\n\r\n")[2])
-
-        document = await trio.to_thread.run_sync(fetch)
-        routes = {(m.upper(), p) for p, methods in document["paths"].items() for m in methods}
-        assert len(routes) == len(BRIDGE) + len(READER) + len(OPERATOR)
-        assert document["security"] == [{"token": []}]
-        assert document["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
-        said_of = {each["name"] for each in document["tags"] if "tokens/" in each["description"]}
-        tags = {
-            tag for methods in document["paths"].values() for each in methods.values() for tag in each["tags"]
-        }
-        assert said_of == tags == {"agent", "bridge", "reader", "operator"}
-        forms = document["components"]["schemas"]
-        assert "base64" in forms["StepForm"]["properties"]["ticket"]["description"]
-        assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(
-            forms
-        )
-        assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepForm)}
+async def test_the_document_describes_every_route_and_form(house: RunningHouse) -> None:
+    sent = request("GET", "/openapi.json", token_of(house.home, "reader"))
+    _, document = await trio.to_thread.run_sync(raw, house.home, sent)
+    routes = {(m.upper(), p) for p, methods in document["paths"].items() for m in methods}
+    assert len(routes) == len(BRIDGE) + len(READER) + len(OPERATOR)
+    assert document["security"] == [{"token": []}]
+    assert document["components"]["securitySchemes"]["token"]["scheme"] == "bearer"
+    said_of = {each["name"] for each in document["tags"] if "tokens/" in each["description"]}
+    tags = {
+        tag for methods in document["paths"].values() for each in methods.values() for tag in each["tags"]
+    }
+    assert said_of == tags == {"agent", "bridge", "reader", "operator"}
+    forms = document["components"]["schemas"]
+    assert "base64" in forms["StepForm"]["properties"]["ticket"]["description"]
+    assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(forms)
+    assert set(forms["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepForm)}
 
 
 @pytest.mark.slow

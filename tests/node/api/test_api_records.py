@@ -8,19 +8,21 @@ from pathlib import Path
 
 import pytest
 
-from api_calls import SOLO, coalition, equip, released, solo, step, submit, submit_record
+from api_calls import SOLO, coalition, equip, released, step, submit, submit_record
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import (
     NodeError,
     NotFoundError,
 )
+from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.fault_tolerance import tolerance
+from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.home.keystore import companion, create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.node.signing.hand import now
 from comity.node.signing.publications import owner_policy_record
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.bodies.governance import Policy
-from houses import found, hand_of, inhabited, join, sign, street
+from houses import RunningHouse, card_of, found, hand_of, inhabited, join, make_member, sign, street
 from world import NORTH, SOUTH, policy_body
 
 pytestmark = pytest.mark.slow_file
@@ -77,24 +79,19 @@ async def test_what_is_no_record_of_a_person_is_not_taken(place: Path) -> None:
         assert await refused(early.encoded()) == "authority_unknown"
 
 
-async def test_an_unknown_record_is_not_found(place: Path) -> None:
-    async with solo(place) as house:
-        with pytest.raises(NotFoundError):
-            await house.ask(lambda client: client.record("ab" * 32), "reader")
-        with pytest.raises(NotFoundError):
-            await house.ask(lambda client: client.decision("ab" * 32), "reader")
-        with pytest.raises(NotFoundError) as excinfo:
-            await house.ask(lambda client: client.lineage("plain/never"), "reader")
-        assert "plain/never" in str(excinfo.value)
+async def test_an_unknown_record_is_not_found(house: RunningHouse) -> None:
+    with pytest.raises(NotFoundError):
+        await house.ask(lambda client: client.record("ab" * 32), "reader")
+    with pytest.raises(NotFoundError):
+        await house.ask(lambda client: client.decision("ab" * 32), "reader")
+    with pytest.raises(NotFoundError) as excinfo:
+        await house.ask(lambda client: client.lineage("plain/never"), "reader")
+    assert "plain/never" in str(excinfo.value)
 
 
 @pytest.mark.thorough("test_home_coalition.py passes an epoch on, and test_governing.py admits a newcomer")
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
-    from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.next_epoch_drafts import draft_successor
-    from houses import card_of, make_member
-
     homes = found(place)
     newcomer = make_member(place, "uni.example")
     async with street() as here:
@@ -121,11 +118,6 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
 
 
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
-    from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.fault_tolerance import tolerance
-    from comity.node.coalition.next_epoch_drafts import draft_successor
-    from houses import card_of, make_member
-
     (home,) = found(place, SOLO).values()
     newcomer = make_member(place, "uni.example")
     async with street() as here:
@@ -150,16 +142,11 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
     assert "found a second coalition" in tolerance(1)
 
 
-async def test_what_is_governed_is_written_down_for_programs_beside(place: Path) -> None:
-    async with solo(place) as house:
-        said = json.loads(house.home.governed.read_text())
-        assert said == {
-            "member": NORTH,
-            "patterns": sorted(rule.pattern for rule in policy().assets),
-            "namespaces": [NORTH],
-            "signed": [],
-        }
-
-
-def policy() -> Policy:
-    return policy_body()
+async def test_what_is_governed_is_written_down_for_programs_beside(house: RunningHouse) -> None:
+    said = json.loads(house.home.governed.read_text())
+    assert said == {
+        "member": NORTH,
+        "patterns": sorted(rule.pattern for rule in policy_body().assets),
+        "namespaces": [NORTH],
+        "signed": [],
+    }

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from api_calls import SOLO, equip, make, released, solo, step, submit, submit_record
+from api_calls import SOLO, equip, make, released, step, submit, submit_record
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import verify_bundle
@@ -31,33 +31,31 @@ from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 pytestmark = pytest.mark.slow
 
 
-async def test_a_step_from_intent_to_lineage(place: Path) -> None:
-    async with solo(place) as house:
-        answer = await submit(house, step("plain/a"))
-        assert answer.outcome == "execute"
-        assert answer.votes == {NORTH: "execute"}
-        assert answer.governed_inputs == []
-        again = await submit(house, step("plain/a"))
-        assert again.intent == answer.intent
-        sidecar = await make(house, answer, b"content")
-        with pytest.raises(NotPermittedError) as excinfo:
-            await house.ask(lambda client: client.start(StartForm(answer.intent, "plain/a")))
-        assert excinfo.value.code == "permit_used"
-        true = ReadForm("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
-        assert (await house.ask(lambda client: client.read(true))).admitted
-        changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
-        said = await house.ask(lambda client: client.read(changed))
-        assert not said.admitted
-        assert said.causes[0].code == "content_changed"
-        assert NORTH in said.causes[0].message
+async def test_a_step_from_intent_to_lineage(house: RunningHouse) -> None:
+    answer = await submit(house, step("plain/a"))
+    assert answer.outcome == "execute"
+    assert answer.votes == {NORTH: "execute"}
+    assert answer.governed_inputs == []
+    again = await submit(house, step("plain/a"))
+    assert again.intent == answer.intent
+    sidecar = await make(house, answer, b"content")
+    with pytest.raises(NotPermittedError) as excinfo:
+        await house.ask(lambda client: client.start(StartForm(answer.intent, "plain/a")))
+    assert excinfo.value.code == "permit_used"
+    true = ReadForm("", "plain/a", sha256(b"content").hex(), 7, sidecar=sidecar)
+    assert (await house.ask(lambda client: client.read(true))).admitted
+    changed = dataclasses.replace(true, digest=sha256(b"kontent").hex())
+    said = await house.ask(lambda client: client.read(changed))
+    assert not said.admitted
+    assert said.causes[0].code == "content_changed"
+    assert NORTH in said.causes[0].message
 
 
-async def test_ungoverned_steps_are_answered_at_once(place: Path) -> None:
-    async with solo(place) as house:
-        answer = await submit(house, step("scratch", "scratch/read"))
-        # Nothing is to be verified, either: nothing could vouch for it.
-        assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
-        assert await house.ask(lambda client: client.intents(), "reader") == []
+async def test_ungoverned_steps_are_answered_at_once(house: RunningHouse) -> None:
+    answer = await submit(house, step("scratch", "scratch/read"))
+    # Nothing is to be verified, either: nothing could vouch for it.
+    assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [])
+    assert await house.ask(lambda client: client.intents(), "reader") == []
 
 
 async def test_another_members_asset_is_refused_though_no_policy_speaks_of_it(place: Path) -> None:
@@ -67,24 +65,20 @@ async def test_another_members_asset_is_refused_though_no_policy_speaks_of_it(pl
         assert (answer.outcome, answer.causes[0].code) == ("refuse", "not_the_writer")
 
 
-async def test_a_step_of_checks_alone_has_its_inputs_verified(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("plain/a")), b"a")
-        answer = await submit(house, step("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"]))
-        assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
+async def test_a_step_of_checks_alone_has_its_inputs_verified(house: RunningHouse) -> None:
+    await make(house, await submit(house, step("plain/a")), b"a")
+    answer = await submit(house, step("check", "plain/a", "scratch", outputs=[], checks=["plain/a:rows"]))
+    assert (answer.outcome, answer.governed_inputs) == ("ungoverned", [f"{NORTH}/plain/a"])
 
 
-async def test_restriction_is_said_in_words(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("patients", purpose="survival_study")), b"p")
-        answer = await submit(house, step("released", "patients", purpose="survival_study"))
-        (output,) = answer.outputs
-        assert (answer.outcome, output.mode) == ("restrict", "restrict")
-        assert set(output.columns) == set(NEEDED)
-        assert set(output.columns) < set(COLUMNS)
-        assert [each.message for each in output.obligations] == [
-            "leave out groups of fewer than 5 rows by inst"
-        ]
+async def test_restriction_is_said_in_words(house: RunningHouse) -> None:
+    await make(house, await submit(house, step("patients", purpose="survival_study")), b"p")
+    answer = await submit(house, step("released", "patients", purpose="survival_study"))
+    (output,) = answer.outputs
+    assert (answer.outcome, output.mode) == ("restrict", "restrict")
+    assert set(output.columns) == set(NEEDED)
+    assert set(output.columns) < set(COLUMNS)
+    assert [each.message for each in output.obligations] == ["leave out groups of fewer than 5 rows by inst"]
 
 
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
@@ -96,37 +90,35 @@ async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path
         assert "comity credential issue" in excinfo.value.hint
 
 
-async def test_the_newest_automation_credential_in_force_is_the_default(place: Path) -> None:
-    async with solo(place) as house:
-        newer = await equip(house, classes=("data-protection-officer",), purposes=("care",))
-        intent = (await submit(house, step("plain/a"))).intent
-        shown = await house.ask(lambda client: client.intent(intent), "reader")
-        assert shown["body"]["credential"] == newer.id.hex()
-        hand = hand_of(house.home)
-        await submit_record(
-            house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
-        )
-        intent = (await submit(house, step("plain/b"))).intent
-        shown = await house.ask(lambda client: client.intent(intent), "reader")
-        assert shown["body"]["credential"] != newer.id.hex()
+async def test_the_newest_automation_credential_in_force_is_the_default(house: RunningHouse) -> None:
+    newer = await equip(house, classes=("data-protection-officer",), purposes=("care",))
+    intent = (await submit(house, step("plain/a"))).intent
+    shown = await house.ask(lambda client: client.intent(intent), "reader")
+    assert shown["body"]["credential"] == newer.id.hex()
+    hand = hand_of(house.home)
+    await submit_record(
+        house, await trio.to_thread.run_sync(lambda: sign_revocation(hand, newer.id.hex(), "key_lost"))
+    )
+    intent = (await submit(house, step("plain/b"))).intent
+    shown = await house.ask(lambda client: client.intent(intent), "reader")
+    assert shown["body"]["credential"] != newer.id.hex()
 
 
-async def test_an_explanation_leaves_no_trace_and_names_the_lifts(place: Path) -> None:
-    async with solo(place) as house:
-        answer = await house.ask(lambda client: client.explain(step("pooled")))
-        assert answer.outcome == "defer"
-        assert [need.code for need in answer.needs] == ["approval"]
-        assert [[need.code for need in lift] for lift in answer.lifts] == [["approval"]]
-        assert "data-protection-officer" in answer.needs[0].message
-        assert await house.ask(lambda client: client.intents(), "reader") == []
-        refused = await house.ask(lambda client: client.explain(step("forbidden/x")))
-        assert (refused.outcome, refused.lifts) == ("refuse", [])
-        assert (await house.ask(lambda client: client.explain(step("scratch")))).outcome == "ungoverned"
-        missing = await house.ask(lambda client: client.explain(step("plain/a", "patients", "plain/b")))
-        assert (missing.outcome, missing.causes[0].code) == ("defer", "input_without_lineage")
-        assert f"{NORTH}/patients was made, nor of {NORTH}/plain/b" in missing.causes[0].message
-        # The real one, in the same second, is another intent and is decided.
-        assert (await submit(house, step("plain/a"))).outcome == "execute"
+async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: RunningHouse) -> None:
+    answer = await house.ask(lambda client: client.explain(step("pooled")))
+    assert answer.outcome == "defer"
+    assert [need.code for need in answer.needs] == ["approval"]
+    assert [[need.code for need in lift] for lift in answer.lifts] == [["approval"]]
+    assert "data-protection-officer" in answer.needs[0].message
+    assert await house.ask(lambda client: client.intents(), "reader") == []
+    refused = await house.ask(lambda client: client.explain(step("forbidden/x")))
+    assert (refused.outcome, refused.lifts) == ("refuse", [])
+    assert (await house.ask(lambda client: client.explain(step("scratch")))).outcome == "ungoverned"
+    missing = await house.ask(lambda client: client.explain(step("plain/a", "patients", "plain/b")))
+    assert (missing.outcome, missing.causes[0].code) == ("defer", "input_without_lineage")
+    assert f"{NORTH}/patients was made, nor of {NORTH}/plain/b" in missing.causes[0].message
+    # The real one, in the same second, is another intent and is decided.
+    assert (await submit(house, step("plain/a"))).outcome == "execute"
 
 
 # Several members

@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,6 @@ import pytest
 import trio
 import trio.testing
 
-from api_calls import solo
 from comity.node.api import http_server
 from comity.node.api.access import Message, Receive, Scope, Send
 from comity.node.api.http_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
@@ -68,11 +68,7 @@ async def served(place: Path, app: Any) -> AsyncGenerator[Door]:
     path = place / "s"
     listener = open_socket(path)
     async with trio.open_nursery() as nursery:
-
-        async def run() -> None:
-            await serve(app, listener, connections_max=MOST)
-
-        nursery.start_soon(run)
+        nursery.start_soon(partial(serve, app, listener, connections_max=MOST))
         door = Door(path)
         yield door
         nursery.cancel_scope.cancel()
@@ -116,9 +112,7 @@ async def test_a_request_that_is_being_answered_is_not_closed_for_another(place:
     app = Waiting()
     async with served(place, app) as door:
         asked = [await door.connect(request("/wait")) for _ in range(MOST)]
-        with trio.fail_after(10):
-            while app.begun < MOST:
-                await trio.lowlevel.checkpoint()
+        await all_begun(app, MOST)
         late = await door.connect(request())
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert app.begun == MOST
@@ -257,10 +251,9 @@ def sent(home: Home, data: bytes) -> tuple[int, dict[str, Any]]:
     return int(head.split()[1]), json.loads(body[body.index(b"{") : body.rindex(b"}") + 1])
 
 
-async def test_an_upgrade_to_a_web_socket_is_refused_and_is_no_fault(place: Path) -> None:
-    async with solo(place) as house:
-        token = house.home.token("reader").read_text().strip()
-        for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
-            answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))
-            assert (answered[0], answered[1]["code"]) == (status, code)
-        assert (await house.until(lambda status: True))["votes"]
+async def test_an_upgrade_to_a_web_socket_is_refused_and_is_no_fault(house) -> None:
+    token = house.home.token("reader").read_text().strip()
+    for given, status, code in ((token, 404, "not_found"), ("", 401, "token_wrong")):
+        answered = await trio.to_thread.run_sync(sent, house.home, upgrade(given))
+        assert (answered[0], answered[1]["code"]) == (status, code)
+    assert (await house.until(lambda status: True))["votes"]

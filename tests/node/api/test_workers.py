@@ -50,7 +50,8 @@ from comity.protocol.writing.identifiers import sha256
 from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from cutting_proxy import Cut, CuttingProxy
-from serving_workers import Served, serving
+from older_stores import sql
+from serving_workers import serving
 from world import NORTH
 
 T = TypeVar("T")
@@ -238,21 +239,6 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
 # Lost connections
 
 
-class Records:
-    """The records that a node holds of its own work, to see that nothing is written twice."""
-
-    def __init__(self, served: Served) -> None:
-        self.served = served
-
-    async def count(self) -> dict[str, int]:
-        import sqlite3
-
-        path = read_config(self.served.house.home.config).store_path(self.served.house.home.path)
-        with sqlite3.connect(f"file:{path}?mode=ro", uri=True) as store:
-            rows = store.execute("select kind, count(*) from records group by kind").fetchall()
-        return dict(rows)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", ["before", "after", "within"])
 async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
@@ -288,7 +274,7 @@ async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_onc
             refusal = RefusalForm("run-1", "plain/a", ["plain/a"], "refused here")
             await twice(lambda its: its.refused(refusal))
         kinds = ("intent", "start", "actuation", "verification", "observation")
-        count = await Records(served).count()
+        count = dict(sql(served.house.home.store, "SELECT kind, count(*) FROM records GROUP BY kind"))
         assert [count[kind] for kind in kinds] == [1, 2, 2, 1, 3], "one observation begins the log"
         why: Any = await served.house.ask(lambda its: its.why("run-1"), "reader")
         assert len(why["refused"]) == 1

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from api_calls import step
+from audited import run
 from comity.node.client import NodeClient, TokenWrongError, worker_access
 from comity.node.home.config import Config
 from command_line import comity
@@ -39,14 +40,8 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
     page = PAGE.replace("partner_export", "released")
     typed = [each.command for each in steps_of(page) if isinstance(each, Typed)]
     async with serving(place) as served:
-
-        async def run(command: str) -> None:
-            words = (*shlex.split(command)[1:], "--home", served.house.home.path)
-            # The command asks the node, which runs in this thread.
-            await trio.to_thread.run_sync(lambda: comity(*words))
-
         for command in typed[:-1]:
-            await run(command)
+            await run(served.house, *shlex.split(command)[1:])
         file = place / "worker.env"
         assert file.stat().st_mode & 0o777 == 0o600
         access = worker_access(variables_in(file.read_text()))
@@ -59,7 +54,7 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
         answer = await trio.to_thread.run_sync(lambda: client.submit_step(step("released")))
         assert answer.intent
         assert typed[-1] == "comity worker revoke etl-1"
-        await run(typed[-1])
+        await run(served.house, *shlex.split(typed[-1])[1:])
         with pytest.raises(TokenWrongError):
             await trio.to_thread.run_sync(client.partner_assets)
         said = await trio.to_thread.run_sync(lambda: comity("worker", "check", status=2))

@@ -15,6 +15,7 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from structlog.testing import capture_logs
 
 from agents import POLICY, RULES
 from api_calls import make, solo, step, submit
@@ -29,6 +30,7 @@ from comity.node.maintenance.pruning_plan import open_store, plan
 from comity.node.stopped import prune_stopped
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity
+from houses import short_folder
 from studies import studies
 from world import NORTH, SOUTH, policy_body
 
@@ -95,66 +97,78 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
     assert b"These roots came with the folder" in said.stdout
 
 
-async def test_conditions_names_and_templates(place: Path) -> None:
-    async with month(place) as m:
-        named, _ = await m.audit("--names", "--template", "hipaa")
-        # Each report of a running node waits for the end of its second.
-        for house in (m.north, m.south):
-            await house.end()
-        for words, expected in (
-            (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
-            (("--class", "health", "--outcome", "execute"), [("patients", "execute"), ("pooled", "execute")]),
-            (("--asset", "forbidden/**"), [("forbidden/x", "refuse")]),
-            (("--purpose", "care"), [("plain/a", "execute")] * 2),
-            (
-                ("--person", "anna"),
-                [
-                    ("pooled", "approved"),
-                    ("pooled", "declined"),
-                    ("pooled", "execute"),
-                    ("released", "copy_approved"),
-                ],
-            ),
-            (
-                ("--partner", SOUTH, "--asset", "released"),
-                [("plain/theirs", "execute"), ("released", "copied"), ("released", "copy_approved")],
-            ),
-            (("--agent", "agent/a1"), []),
-            (("--until", "2020-01-31"), []),
-        ):
-            folder, _ = await m.audit(*words)
-            assert brief(folder) == expected, words
-            comity("verify", folder)
-        unnamed, _ = await m.audit("--no-bundles")
-        # Bare letters would also match the Base64 of keys and signatures.
-        assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
-        assert comity("verify", unnamed, "--json").json["rows_unproved"] == 14
-        page = (named / "report.html").read_text()
-        assert "person/anna" in page
-        assert "&lt;script&gt;no" in page
-        assert "<script" not in page
-        assert templates()["hipaa"].demands[0].at in page
-        assert "The table leaves out: 164.528(a)(3)" in page
-        with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
-            assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
-        assert comity("verify", named, "--json").json["reworded"] == []
-        mistyped = await run(m.north, "audit", "--class", "helth", "--out", place / "typo")
-        assert "this node knows no --class helth; the nearest are: health" in mistyped.errors
-        mistyped = await run(
-            m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip"
-        )
-        assert f"are: {NORTH}/patients" in mistyped.errors
-        assert f"are: {NORTH}/person/anna" in mistyped.errors
-        for words in (
-            ("--template", "hipaa", "--template", "gdpr-30"),
-            ("--outcome", "ok"),
-            ("--template", "sox"),
-            ("--since", "2999-01-01"),
-            ("--since", "May"),
-        ):
-            await run(m.north, "audit", *words, "--out", place / "none", status=2)
-        assert "exists already" in (await run(m.north, "audit", "--out", named, status=2)).errors
-        assert not list(await trio.Path(place).glob("*none*"))
+@pytest.fixture(scope="module")
+def stopped_month():
+    """Stopped nodes, and two reports that one made while it ran. Such a report waits for the end of its second."""
+
+    async def work(place):
+        async with month(place) as m:
+            usual, _ = await m.audit()
+            named, _ = await m.audit("--names", "--template", "hipaa")
+            for house in (m.north, m.south):
+                await house.end()
+        return m, usual, named
+
+    with short_folder() as place:
+        with capture_logs():
+            made = trio.run(work, place)
+        yield made
+
+
+async def test_conditions_names_and_templates(stopped_month, place: Path) -> None:
+    m, _, named = stopped_month
+    for words, expected in (
+        (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
+        (("--class", "health", "--outcome", "execute"), [("patients", "execute"), ("pooled", "execute")]),
+        (("--asset", "forbidden/**"), [("forbidden/x", "refuse")]),
+        (("--purpose", "care"), [("plain/a", "execute")] * 2),
+        (
+            ("--person", "anna"),
+            [
+                ("pooled", "approved"),
+                ("pooled", "declined"),
+                ("pooled", "execute"),
+                ("released", "copy_approved"),
+            ],
+        ),
+        (
+            ("--partner", SOUTH, "--asset", "released"),
+            [("plain/theirs", "execute"), ("released", "copied"), ("released", "copy_approved")],
+        ),
+        (("--agent", "agent/a1"), []),
+        (("--until", "2020-01-31"), []),
+    ):
+        folder, _ = await m.audit(*words)
+        assert brief(folder) == expected, words
+        comity("verify", folder)
+    unnamed, _ = await m.audit("--no-bundles")
+    # Bare letters would also match the Base64 of keys and signatures.
+    assert not any(re.search(rb"\banna\b|@Ada", path.read_bytes()) for path in unnamed.rglob("*.*"))
+    assert comity("verify", unnamed, "--json").json["rows_unproved"] == 14
+    page = (named / "report.html").read_text()
+    assert "person/anna" in page
+    assert "&lt;script&gt;no" in page
+    assert "<script" not in page
+    assert templates()["hipaa"].demands[0].at in page
+    assert "The table leaves out: 164.528(a)(3)" in page
+    with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
+        assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
+    assert comity("verify", named, "--json").json["reworded"] == []
+    mistyped = await run(m.north, "audit", "--class", "helth", "--out", place / "typo")
+    assert "this node knows no --class helth; the nearest are: health" in mistyped.errors
+    mistyped = await run(m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip")
+    assert f"are: {NORTH}/patients" in mistyped.errors
+    assert f"are: {NORTH}/person/anna" in mistyped.errors
+    for words in (
+        ("--template", "hipaa", "--template", "gdpr-30"),
+        ("--outcome", "ok"),
+        ("--template", "sox"),
+        ("--since", "2999-01-01"),
+        ("--since", "May"),
+    ):
+        await run(m.north, "audit", *words, "--out", place / "none", status=2)
+    assert "exists already" in (await run(m.north, "audit", "--out", named, status=2)).errors
+    assert not list(await trio.Path(place).glob("*none*"))
 
 
 async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path) -> None:
@@ -170,9 +184,8 @@ async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path)
     comity("verify", place / "report")
 
 
-async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: Path) -> None:
-    async with month(place) as m:
-        folder, _ = await m.audit()
+def test_nobody_changes_a_report_unseen_and_neither_does_its_node(stopped_month) -> None:
+    m, folder, _ = stopped_month
     for path in sorted(folder.rglob("*.*")):
         data = path.read_bytes()
         path.write_bytes(data[: len(data) // 2] + b"0" + data[len(data) // 2 :])

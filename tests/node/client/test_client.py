@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -218,14 +219,10 @@ def serve(path: Path, behave: Callable[[socket.socket], None]) -> threading.Thre
     return thread
 
 
-def wait(event: threading.Event) -> None:
-    event.wait(30.0)
-
-
 @pytest.mark.slow
 def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
     released = threading.Event()
-    thread = serve(home / "node.sock", lambda _: wait(released))
+    thread = serve(home / "node.sock", lambda _: released.wait(30.0))
     try:
         with pytest.raises(NodeTimeoutError, match=r"did not answer within 0\.2 s"):
             NodeClient.of_home(home, timeout_s=0.2).status()
@@ -299,12 +296,8 @@ def test_ids_and_assets_stay_inside_of_their_path(node: FakeNode, client: NodeCl
 
 
 def test_more_callers_than_the_socket_queues_are_all_answered(node: FakeNode, client: NodeClient) -> None:
-    answers: list[StepAnswer] = []
-    threads = [threading.Thread(target=lambda: answers.append(client.submit_step(FORM))) for _ in range(24)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(24) as threads:
+        answers = list(threads.map(client.submit_step, [FORM] * 24))
     assert len(answers) == 24
     assert len({answer.intent for answer in answers}) == 1
 

@@ -6,7 +6,6 @@ import base64
 import http.server
 import json
 import re
-import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,6 +24,7 @@ from comity.protocol.writing.envelope import decode_record
 from command_line import comity
 from houses import found, hand_of, short_folder
 from ports import free_ports
+from proxies import serving
 from world import NORTH
 
 Answer = Callable[[dict[str, Any]], tuple[int, bytes]]
@@ -54,15 +54,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 def webserver(answer: Answer) -> Generator[tuple[Webserver, list[Any]]]:
     server: Any = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
     server.answer, server.asked = answer, []
-    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
-    thread.start()
-    try:
+    with serving(server):
         headers = {"Authorization": "Bearer x"}
         yield Webserver(f"http://127.0.0.1:{server.server_address[1]}/dagster/", headers), server.asked
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
 
 
 def data(value: Any) -> Answer:
@@ -187,6 +181,20 @@ def test_what_is_made_by_partition_is_launched_for_one_that_there_is() -> None:
         web.require_partition(PLACE, "")
 
 
+def issue(place: Path, subject: str, kind: str, held_class: str, asset: str) -> tuple[Path, Path]:
+    """Write a key and its credential, under the names that the page uses."""
+    key, credential = place / "op.pem", place / "me.credential"
+    create_key(key)
+    wish = CredentialOptions(subject, kind, (held_class,), assets=(asset,), public=companion(key))
+    credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
+    return key, credential
+
+
+def launch_words(place: Path) -> tuple[object, ...]:
+    key, credential = issue(place, "operator/me", "person", "data-steward", "a")
+    return "launch", "study", "--select", "a", "--key", key, "--credential", credential
+
+
 @pytest.mark.slow
 def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
     """As with `comity exec`: 75 for what is not decided yet, 1 for what came to nothing."""
@@ -198,13 +206,7 @@ def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
         "runOrError": {"status": "QUEUED", "tags": [{"key": "comity/hold", "value": "held"}]},
     }
     with short_folder() as place, webserver(data(said)) as (web, _):
-        key, credential = place / "op.pem", place / "op.credential"
-        create_key(key)
-        wish = CredentialOptions(
-            "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
-        )
-        credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
-        words = ("launch", "study", "--select", "a", "--key", key, "--credential", credential)
+        words = launch_words(place)
         for state, status in (("QUEUED", 75), ("FAILURE", 1), ("SUCCESS", 0)):
             said["runOrError"]["status"] = state
             comity(*words, "--url", web.url, "--wait", 1, status=status)
@@ -226,13 +228,7 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
         "runOrError": {"status": "QUEUED", "tags": []},
     }
     with short_folder() as place, webserver(data(said)) as (web, asked):
-        key = place / "op.pem"
-        create_key(key)
-        wish = CredentialOptions(
-            "agent/a1", "agent", ("agent",), assets=("partner_export",), public=companion(key)
-        )
-        signed = sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded()
-        (place / "me.credential").write_bytes(signed)
+        issue(place, "agent/a1", "agent", "agent", "partner_export")
         monkeypatch.chdir(place)
         exec(program.replace("http://127.0.0.1:3000", web.url), {})  # noqa: S102  the page's own
     assert capsys.readouterr().out == "r-1 QUEUED\n"
@@ -259,30 +255,25 @@ def test_a_run_that_is_not_launched(said: Any, told: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("status", "body", "told"),
     [
-        (lambda _: (500, b"{}"), "status 500"),
-        (
-            lambda _: (500, b"<title>Oops</title><style>b{}</style><p>No\n disk</p>"),
-            "status 500: Oops No disk$",
-        ),
-        (lambda _: (502, b"<script>x</script>"), "status 502: Bad Gateway$"),
-        (lambda _: (400, b'{"errors": [{"message": "no such field"}]}'), "status 400: no such field$"),
-        (
-            lambda _: (401, b"Token expired"),
-            "status 401: Token expired \\(if it wants a login .* --header or COMITY",
-        ),
-        (lambda _: (500, b"x" * 10_000), "status 500: x{297}...$"),
-        (lambda _: (200, b"<html>"), "does not answer as Dagster's GraphQL does$"),
-        (lambda _: (200, b"<h1>Sign in</h1>"), "does not answer as Dagster's GraphQL does: Sign in$"),
-        (lambda _: (200, b'{"errors": [{"message": "no such field"}]}'), "no such field$"),
-        (lambda _: (200, b"[]"), "does not answer as"),
-        (lambda _: (200, b"[" * 100_000), "does not answer as"),
-        (lambda _: (200, b'{"data": null, "errors": [{"message": "no such field"}]}'), "no such field"),
+        (500, b"{}", "status 500"),
+        (500, b"<title>Oops</title><style>b{}</style><p>No\n disk</p>", "status 500: Oops No disk$"),
+        (502, b"<script>x</script>", "status 502: Bad Gateway$"),
+        (400, b'{"errors": [{"message": "no such field"}]}', "status 400: no such field$"),
+        (401, b"Token expired", "status 401: Token expired \\(if it wants a login .* --header or COMITY"),
+        (500, b"x" * 10_000, "status 500: x{297}...$"),
+        (200, b"<html>", "does not answer as Dagster's GraphQL does$"),
+        (200, b"<h1>Sign in</h1>", "does not answer as Dagster's GraphQL does: Sign in$"),
+        (200, b'{"errors": [{"message": "no such field"}]}', "no such field$"),
+        (200, b"[]", "does not answer as"),
+        (200, b"[" * 100_000, "does not answer as"),
+        (200, b'{"data": null, "errors": [{"message": "no such field"}]}', "no such field"),
     ],
+    ids=lambda value: str(value)[:30],
 )
-def test_what_is_no_answer(answer: Answer, told: str) -> None:
-    with webserver(answer) as (web, _), pytest.raises(OrchestratorError, match=told):
+def test_what_is_no_answer(status: int, body: bytes, told: str) -> None:
+    with webserver(lambda _: (status, body)) as (web, _), pytest.raises(OrchestratorError, match=told):
         web.state("run")
 
 
@@ -312,24 +303,7 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("COMITY_DAGSTER_HEADERS", "Dagster-Cloud-Api-Token: user:x\n\nauthorization: old\n")
     said = {"repositoriesOrError": {"nodes": []}}
     with short_folder() as place, webserver(data(said)) as (web, asked):
-        key, credential = place / "op.pem", place / "op.credential"
-        create_key(key)
-        wish = CredentialOptions(
-            "operator/me", "person", ("data-steward",), assets=("a",), public=companion(key)
-        )
-        credential.write_bytes(sign_credential(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded())
-        words = (
-            "launch",
-            "study",
-            "--select",
-            "a",
-            "--key",
-            key,
-            "--credential",
-            credential,
-            "--url",
-            web.url,
-        )
+        words = (*launch_words(place), "--url", web.url)
         comity(*words, "--header", "Authorization: Basic new", status=2)
         _, headers, _ = asked[0]
         assert (headers["Dagster-Cloud-Api-Token"], headers["Authorization"]) == ("user:x", "Basic new")

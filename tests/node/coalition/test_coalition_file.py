@@ -171,93 +171,53 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
 
 @pytest.mark.mostly_slow(4)
 @pytest.mark.parametrize(
-    ("old", "new", "at", "key", "problem"),
+    ("old", "new", "key", "problem"),
     [
-        ('name = "lung"', "name = 3", "name", "name", "not text"),
-        ('name = "lung"', f'name = "{"x" * 256}"', "name", "name", "not allowed"),
-        ('name = "lung"', 'nam = "lung"', "nam", "nam", "unknown key; did you mean name?"),
-        ("made = 2026-01-01T00:00:00Z", "made = 2026", "made", "made", "not a date and time"),
-        (
-            GENESIS.id.hex(),
-            "00" * 32,
-            "coalition",
-            "coalition",
-            "not what the epoch records of this file say",
-        ),
-        (GENESIS.id.hex(), "00" * 31, "coalition", "coalition", "not 64 hex digits"),
-        (
-            "epoch_number = 0",
-            "epoch_number = 1",
-            "epoch_number",
-            "epoch_number",
-            "not what the epoch records",
-        ),
-        (
-            f'epoch = "{GENESIS.id.hex()}"',
-            f'epoch = "{"11" * 32}"',
-            "epoch =",
-            "epoch",
-            "not what the epoch records",
-        ),
-        (f'id = "{NORTH}"', 'id = "North"', "id = ", "members[0].id", "not a domain in lower case"),
-        (
-            f'id = "{NORTH}"',
-            'id = "zzz.org"',
-            "[[members]]",
-            "members",
-            f"{NORTH} is a member by the epoch record",
-        ),
-        (
-            f'id = "{NORTH}"',
-            'id = "clinic-nort.example"',
-            "[[members]]",
-            "members[0]",
-            f"did you mean {NORTH}?",
-        ),
+        ('name = "lung"', "name = 3", "name", "not text"),
+        ('name = "lung"', f'name = "{"x" * 256}"', "name", "not allowed"),
+        ('name = "lung"', 'nam = "lung"', "nam", "unknown key; did you mean name?"),
+        ("made = 2026-01-01T00:00:00Z", "made = 2026", "made", "not a date and time"),
+        (GENESIS.id.hex(), "00" * 32, "coalition", "not what the epoch records of this file say"),
+        (GENESIS.id.hex(), "00" * 31, "coalition", "not 64 hex digits"),
+        ("epoch_number = 0", "epoch_number = 1", "epoch_number", "not what the epoch records"),
+        (f'epoch = "{GENESIS.id.hex()}"', f'epoch = "{"11" * 32}"', "epoch", "not what the epoch records"),
+        (f'id = "{NORTH}"', 'id = "North"', "members[0].id", "not a domain in lower case"),
+        (f'id = "{NORTH}"', 'id = "zzz.org"', "members", f"{NORTH} is a member by the epoch record"),
+        (f'id = "{NORTH}"', 'id = "clinic-nort.example"', "members[0]", f"did you mean {NORTH}?"),
         (
             f'namespaces = ["{NORTH}"]',
             'namespaces = ["other.example"]',
-            "[[members]]",
             "members[0]",
             f"the epoch record gives {NORTH} other keys or namespaces",
         ),
         (
             KEYS[NORTH].public.value.hex(),
             KEY.public.value.hex(),
-            "[[members]]",
             "members[0]",
             f"the epoch record gives {NORTH} other keys",
         ),
-        (KEYS[NORTH].public.value.hex(), "zz", "keys", "members[0].keys", "not a list of keys"),
-        (
-            f'node = "spiffe://{NORTH}',
-            f'node = "spiffe://{BOARD}',
-            "[[members]]",
-            "members[0]",
-            "not the name of a node",
-        ),
+        (KEYS[NORTH].public.value.hex(), "zz", "members[0].keys", "not a list of keys"),
+        (f'node = "spiffe://{NORTH}', f'node = "spiffe://{BOARD}', "members[0]", "not the name of a node"),
         (
             f'node = "spiffe://{NORTH}',
             'nodes = "spiffe://',
-            "nodes",
             "members[0].nodes[0].nodes",
             "did you mean node?",
         ),
-        (TRANSPORT.hex(), "00" * 32, "[[members]]", "members[0]", "its certificate is for other keys"),
-        (TRANSPORT.hex(), "00", "transport_key", "members[0].nodes[0].transport_key", "not 64 hex digits"),
-        (f"/dns/{NORTH}/tcp/4001", "north", "addresses", "members[0].nodes[0].addresses", "host:port"),
-        ("[records]", "[recorded]", "[recorded]", "recorded", "unknown key; did you mean records?"),
-        ("policy = [", "policies = [", "policies", "records.policies", "unknown key; did you mean policy?"),
-        ("policy = [", "taxonomy = [", "taxonomy", "records.taxonomy", "a record of kind policy"),
-        ("policy = [", "vote = [", "vote", "records.vote", "unknown key"),
+        (TRANSPORT.hex(), "00" * 32, "members[0]", "its certificate is for other keys"),
+        (TRANSPORT.hex(), "00", "members[0].nodes[0].transport_key", "not 64 hex digits"),
+        (f"/dns/{NORTH}/tcp/4001", "north", "members[0].nodes[0].addresses", "host:port"),
+        ("[records]", "[recorded]", "recorded", "unknown key; did you mean records?"),
+        ("policy = [", "policies = [", "records.policies", "unknown key; did you mean policy?"),
+        ("policy = [", "taxonomy = [", "records.taxonomy", "a record of kind policy"),
+        ("policy = [", "vote = [", "records.vote", "unknown key"),
     ],
 )
-def test_a_mistake_is_named_with_file_line_and_key(
-    old: str, new: str, at: str, key: str, problem: str
-) -> None:
+def test_a_mistake_is_named_with_file_line_and_key(old: str, new: str, key: str, problem: str) -> None:
     text = format_coalition(FOUNDED)
     assert old in text
-    text = text.replace(old, new, 1)
+    text, name = text.replace(old, new, 1), key.rpartition(".")[2].removesuffix("[0]")
+    at = {"members": "[[members]]", "recorded": "[recorded]"}.get(name, f"{name} =")
     with pytest.raises(ConfigError) as caught:
         parse_coalition(text, "c.toml")
     assert str(caught.value).startswith(f"c.toml:{line_of(text, at)}: {key}: ")

@@ -54,6 +54,11 @@ def signed_by_all(homes: dict[str, Home]) -> CoalitionFile:
     return file
 
 
+@pytest.fixture
+def file(homes: dict[str, Home]) -> CoalitionFile:
+    return signed_by_all(homes)
+
+
 # Homes and cards
 
 
@@ -295,8 +300,7 @@ def test_policies_have_names_of_their_own(homes: dict[str, Home]) -> None:
 # Joining
 
 
-def test_a_home_that_is_named_otherwise_does_not_join(homes: dict[str, Home], place: Path) -> None:
-    file = signed_by_all(homes)
+def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) -> None:
     outsider = make_member(place, "stranger.example")
     with pytest.raises(ConfigError, match="not a member of epoch 0"):
         require_joinable(file, card_of(outsider), NOW)
@@ -312,15 +316,13 @@ def test_a_home_that_is_named_otherwise_does_not_join(homes: dict[str, Home], pl
         require_joinable(file, other_road, NOW)
 
 
-def test_joining_needs_a_right_clock(homes: dict[str, Home]) -> None:
-    file = signed_by_all(homes)
+def test_joining_needs_a_right_clock(file, homes) -> None:
     for wrong in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
         with pytest.raises(ConfigError, match=r"this machine's (time|clock)"):
             require_joinable(file, card_of(homes[NORTH]), wrong)
 
 
-def test_a_file_that_lost_its_policy_is_not_joined(homes: dict[str, Home]) -> None:
-    file = signed_by_all(homes)
+def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
     for kind in ("policy", "taxonomy"):
         less = replace(file, records=tuple(r for r in file.records if r.header.kind != kind))
         with pytest.raises(ConfigError, match="lacks"):
@@ -328,9 +330,8 @@ def test_a_file_that_lost_its_policy_is_not_joined(homes: dict[str, Home]) -> No
 
 
 @pytest.mark.slow
-def test_a_policy_that_the_epoch_does_not_name_changes_nothing(homes: dict[str, Home]) -> None:
+def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> None:
     """A member that slips another policy into the file changes no rule: the epoch names bodies."""
-    file = signed_by_all(homes)
     author = hand_of(homes[SOUTH]).organization(None, file.coalition)
     own = author.write_exact("policy", policy_body("// mine\n"), NOW, name="main", number=0)
     holdings = require_joinable(replace(file, records=(*file.records, own)), card_of(homes[NORTH]), NOW)
@@ -340,9 +341,8 @@ def test_a_policy_that_the_epoch_does_not_name_changes_nothing(homes: dict[str, 
 
 
 def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
-    homes: dict[str, Home], monkeypatch: pytest.MonkeyPatch
+    file, homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = signed_by_all(homes)
     monkeypatch.setattr("comity.node.coalition.verifying.ENGINES", {bytes(32): Edition.SECOND})
     with pytest.raises(ConfigError, match="engine that the coalition does not accept"):
         require_joinable(file, card_of(homes[NORTH]), NOW)
@@ -352,8 +352,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
 
 
 @pytest.mark.slow
-def test_the_next_epoch_is_signed_by_old_and_new(homes: dict[str, Home], place: Path) -> None:
-    file = signed_by_all(homes)
+def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> None:
     newcomer = make_member(place, "uni.example")
     author = hand_of(homes[INSTITUTE]).organization(None, file.coalition)
     drafted = draft_successor(file, author, NOW, cards=[card_of(newcomer)])
@@ -373,8 +372,7 @@ def test_the_next_epoch_is_signed_by_old_and_new(homes: dict[str, Home], place: 
         require_successor(grown, file)
 
 
-def test_an_epoch_that_lacks_one_old_member_is_none(homes: dict[str, Home], place: Path) -> None:
-    file = signed_by_all(homes)
+def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) -> None:
     newcomer = make_member(place, "uni.example")
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     grown = draft_successor(file, author, NOW, cards=[card_of(newcomer)])
@@ -388,8 +386,7 @@ def test_an_epoch_that_lacks_one_old_member_is_none(homes: dict[str, Home], plac
         verified(forced)
 
 
-def test_other_policies_come_with_the_next_epoch(homes: dict[str, Home]) -> None:
-    file = signed_by_all(homes)
+def test_other_policies_come_with_the_next_epoch(file, homes) -> None:
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     changed = policy_body(policy_body().rules + "// changed\n")
     grown = draft_successor(file, author, NOW, policies=[NamedPolicy("main", changed)])
@@ -431,8 +428,7 @@ def test_one_draft_at_a_time(homes: dict[str, Home], place: Path) -> None:
         draft_successor(drafted, author, NOW, cards=[card])
 
 
-def test_a_node_key_is_renewed_by_another_certificate(homes: dict[str, Home]) -> None:
-    file = signed_by_all(homes)
+def test_a_node_key_is_renewed_by_another_certificate(file, homes) -> None:
     home = homes[NORTH]
     held = certificate_for(file.records, card_of(home).node, card_of(home).node_key)
     assert held is not None
@@ -490,10 +486,9 @@ def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, Home]) -> Non
     assert card_of(first).member not in draft_unsigned(signed)
 
 
-def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(homes: dict[str, Home]) -> None:
+def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -> None:
     """Its successor would have to begin later still."""
     home = homes[NORTH]
-    file = signed_by_all(homes)
     started = epoch_of(file.epochs[0]).started
     author = hand_of(home).organization(None, file.coalition)
     with pytest.raises(ConfigError, match="epoch 1 begins at"):

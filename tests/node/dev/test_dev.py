@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import json
 import os
@@ -13,7 +12,7 @@ import subprocess
 import sys
 import time
 import urllib.request
-from collections.abc import Generator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import environment
 from ports import free_ports
+from waiting import Wait
 
 READY_S = 300.0
 END_S = 60.0
@@ -119,23 +119,11 @@ class Dev:
             self.process.stdout.close()
 
 
-@contextlib.contextmanager
-def dev(place: Path, *words: object, anew: bool = False) -> Generator[Dev]:
-    started = Dev(place, *words, anew=anew)
-    try:
-        yield started
-    finally:
-        started.close()
-
-
 def until_gone(pids: list[int]) -> None:
     """Wait until no such process is left; a zombie whose new parent has not looked yet is gone, too."""
-    deadline = time.monotonic() + END_S
-    left = set(pids)
-    while left:
-        assert time.monotonic() < deadline, left
-        left = {pid for pid in left if alive(pid)}
-        select.select([], [], [], 0.05)
+    wait = Wait(END_S)
+    while pids := list(filter(alive, pids)):
+        wait.pause(pids)
 
 
 def alive(pid: int) -> bool:
@@ -147,7 +135,7 @@ def alive(pid: int) -> bool:
 @pytest.mark.xdist_group("dev")
 def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(place: Path) -> None:
     folder = place / "d"
-    with dev(place, "--keep", folder, anew=True) as first:
+    with closing(Dev(place, "--keep", folder, anew=True)) as first:
         ready = first.line()
         assert "error" not in ready, ready["error"]
         assert (ready["ready"], ready["realm"], ready["kept"]) == (True, "preview/dev", True)
@@ -172,7 +160,7 @@ def test_three_members_decide_end_with_the_command_and_go_on_from_a_kept_folder(
         first.process.kill()
         until_gone(pids)
 
-    with dev(place, "--keep", folder) as second:
+    with closing(Dev(place, "--keep", folder)) as second:
         again = second.line()
         assert again["coalition"] == ready["coalition"]
         # A second one on the same folder is told so, and takes nothing from the first.
@@ -193,7 +181,7 @@ def test_a_project_is_governed_without_a_change_of_its_files(place: Path) -> Non
     project = place / "project" / "definitions.py"
     project.parent.mkdir()
     project.write_text(PROJECT)
-    with dev(place, "--dagster", project.parent, "--materialize", "*") as run:
+    with closing(Dev(place, "--dagster", project.parent, "--materialize", "*")) as run:
         ready = run.line()
         assert ready["ready"] is True
         end = run.line()
@@ -256,12 +244,11 @@ def test_an_interrupted_run_is_no_success(place: Path) -> None:
         "import pathlib, time\nimport dagster as dg\n\n@dg.asset\ndef slow():\n"
         f"    pathlib.Path({str(begun)!r}).touch()\n    time.sleep({READY_S})\n"
     )
-    with dev(place, "--dagster", project, "--materialize", "*", "--unbound", "allow") as run:
+    with closing(Dev(place, "--dagster", project, "--materialize", "*", "--unbound", "allow")) as run:
         assert run.line()["ready"] is True
-        deadline = time.monotonic() + READY_S
+        wait = Wait(READY_S)
         while not begun.exists():
-            assert time.monotonic() < deadline, run.errors.read_text()
-            select.select([], [], [], 0.05)
+            wait.pause(run.errors.read_text())
         assert run.end(signal.SIGINT) == 130
         assert run.line()["reason"] == "interrupted"
 
@@ -271,7 +258,7 @@ def test_an_interrupted_run_is_no_success(place: Path) -> None:
 def test_interrupted_before_it_is_ready_it_leaves_nothing(place: Path) -> None:
     folder = place / "d"
     folder.mkdir()
-    with dev(place, "--keep", folder) as run:
+    with closing(Dev(place, "--keep", folder)) as run:
         deadline = time.monotonic() + READY_S
         while not (started := children_of(run.process.pid)):
             assert time.monotonic() < deadline, run.errors.read_text()
@@ -295,7 +282,7 @@ def test_a_project_that_does_not_load_is_shown_where_it_fails(place: Path) -> No
     broken = place / "broken.py"
     broken.write_text("import json\n\ndef read():\n    return json.loads('{')\n\ndefs = read()\n")
     folder = place / "d"
-    with dev(place, "--dagster", broken, "--materialize", "*", "--keep", folder) as run:
+    with closing(Dev(place, "--dagster", broken, "--materialize", "*", "--keep", folder)) as run:
         error = run.line()["error"]
         assert run.process.wait(END_S) == 2
     lines = error["message"].splitlines()
@@ -310,7 +297,7 @@ def test_a_project_that_does_not_load_is_shown_where_it_fails(place: Path) -> No
 def test_the_webserver_serves_the_governed_project_and_ends_with_the_command(place: Path) -> None:
     (place / "project.py").write_text(PROJECT)
     (port,) = free_ports(1)
-    with dev(place, "--dagster", place / "project.py", "--port", port) as run:
+    with closing(Dev(place, "--dagster", place / "project.py", "--port", port)) as run:
         ready = run.line()
         assert {each["asset"] for each in ready["project"]["assets"] if each["unbound"]} == {"written"}
         query = json.dumps({"query": "{ assetNodes { assetKey { path } } }"}).encode()
@@ -366,9 +353,7 @@ def test_a_folder_that_cannot_be_used(place: Path) -> None:
 
 
 def test_a_port_that_is_in_use() -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         message = wrong("--dagster", "a_module", "--port", port)
     assert str(port) in message

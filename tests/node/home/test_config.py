@@ -129,27 +129,11 @@ def test_whatever_is_written_is_read(config: Config) -> None:
 def test_a_newcomer_finds_every_key_explained() -> None:
     lines = format_config(Config(member=MEMBER, node=NODE)).splitlines()
     assert not any("default_s" in line for line in lines)
+    sections = ("wait", "page", "login", "notify", "openlineage", "workers", "agents", "results", "witness")
     for field in dataclasses.fields(Config):
         if field.name == "wait_default_s":
             continue
-        table = next(
-            (
-                section
-                for section in (
-                    "wait",
-                    "page",
-                    "login",
-                    "notify",
-                    "openlineage",
-                    "workers",
-                    "agents",
-                    "results",
-                    "witness",
-                )
-                if field.name.startswith(f"{section}_")
-            ),
-            "",
-        )
+        table = next((section for section in sections if field.name.startswith(f"{section}_")), "")
         name = field.name.removeprefix(f"{table}_")
         # The first release reads no file with a table that it does not know.
         heading = f"# [{table}]" if table not in ("wait", "page", "notify") else f"[{table}]"

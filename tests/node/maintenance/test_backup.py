@@ -27,6 +27,7 @@ from comity.node.store.queries import Store
 from comity.protocol.errors import ConfigError, StoreError
 from command_line import comity
 from houses import found, short_folder
+from older_stores import sql
 from world import NORTH, SOUTH
 
 
@@ -165,9 +166,7 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
     # The first call lacks the key, and must not stand in the way of the second.
     comity("node", "restore", place / "b", place / "new", status=2)
     restored(place / "b", place, home)
-    store = Store(Home(place / "new").store)
-    assert store.copied
-    store.close()
+    assert copied_at(Home(place / "new"))
 
 
 @pytest.mark.slow
@@ -236,21 +235,19 @@ def test_an_own_empty_folder_is_filled_without_writing_beside_it(
     comity("config", "check", "--home", place / "new")
 
 
+def copied_at(home: Home) -> int:
+    with closing(Store(home.store)) as store:
+        return store.copied
+
+
 @pytest.mark.slow
 def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[Home, Path], place: Path) -> None:
     home, file = made
     before = int(time.time())
     restored(file, place, home)
-    store = Store(Home(place / "new").store)
-    assert before <= store.copied <= time.time()
-    store.close()
     # It stays one, and remembers since when.
-    again = Store(Home(place / "new").store)
-    assert again.copied == store.copied
-    again.close()
-    first = Store(home.store)
-    assert first.copied == 0
-    first.close()
+    assert before <= copied_at(Home(place / "new")) == copied_at(Home(place / "new")) <= time.time()
+    assert copied_at(home) == 0
 
 
 def test_a_store_that_other_programs_write_to_is_copied_whole(made: tuple[Home, Path], place: Path) -> None:
@@ -265,9 +262,7 @@ def test_a_store_that_other_programs_write_to_is_copied_whole(made: tuple[Home, 
         writer.execute("ROLLBACK")
         writer.close()
     backups.unpack_backup(place / "b", prepared(place / "new"))
-    copy = sqlite3.connect(place / "new/store.sqlite3")
-    assert copy.execute("SELECT count(*) FROM facts WHERE name = 'half'").fetchone() == (0,)
-    copy.close()
+    assert sql(place / "new/store.sqlite3", "SELECT count(*) FROM facts WHERE name = 'half'") == [(0,)]
 
 
 def prepared(path: Path) -> Home:
@@ -302,9 +297,7 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: P
 @pytest.mark.slow
 def test_a_backup_has_the_requests_of_agents(made: tuple[Home, Path], place: Path) -> None:
     home = Home(shutil.copytree(made[0].path, place / "home"))
-    with closing(sqlite3.connect(home.agent_requests)) as requests:
-        requests.execute("CREATE TABLE requests AS SELECT 'asked'")
+    sql(home.agent_requests, "CREATE TABLE requests AS SELECT 'asked'")
     backups.write_backup(home, place / "b")
     restored(place / "b", place, home)
-    with closing(sqlite3.connect(Home(place / "new").agent_requests)) as requests:
-        assert requests.execute("SELECT * FROM requests").fetchall() == [("asked",)]
+    assert sql(Home(place / "new").agent_requests, "SELECT * FROM requests") == [("asked",)]

@@ -55,13 +55,6 @@ def check(place: Path, status: int = 2) -> Said:
     return comity("config", "check", "--home", place / "north", status=status)
 
 
-def refusal(place: Path) -> str:
-    """What the command says, without the cost of a command."""
-    with pytest.raises(ConfigError) as caught:
-        check_home(Home(place / "north"))
-    return str(caught.value)
-
-
 def spoil(file: Path, old: str, new: str) -> int:
     """Put one text in the place of another, and return the line of it."""
     text = file.read_text()
@@ -112,16 +105,6 @@ SETTINGS = [
 ]
 
 
-@pytest.mark.mostly_slow(4)
-@pytest.mark.parametrize(("old", "new", "key", "problem"), SETTINGS)
-def test_a_mistake_in_the_settings(place: Path, old: str, new: str, key: str, problem: str) -> None:
-    file = place / "north/node.toml"
-    line = spoil(file, old, new)
-    said = refusal(place)
-    assert said.startswith(f"{file}:{line}: {key}: ")
-    assert problem in said
-
-
 COALITION = [
     ("name =", "nam =", "nam", "unknown key; did you mean name?"),
     ("epoch_number = 0", "epoch_number = 1", "epoch_number", "not what the epoch records of this file say"),
@@ -132,14 +115,19 @@ COALITION = [
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("old", "new", "key", "problem"), COALITION)
-def test_a_mistake_in_the_coalition_file(place: Path, old: str, new: str, key: str, problem: str) -> None:
-    file = place / "north/coalition.toml"
+@pytest.mark.mostly_slow(4)
+@pytest.mark.parametrize(
+    ("name", "old", "new", "key", "problem"),
+    [("node.toml", *case) for case in SETTINGS]
+    + [pytest.param("coalition.toml", *case, marks=pytest.mark.slow) for case in COALITION],
+)
+def test_a_mistake_in_a_file(place: Path, name: str, old: str, new: str, key: str, problem: str) -> None:
+    file = place / "north" / name
     line = spoil(file, old, new)
-    said = refusal(place)
-    assert said.startswith(f"{file}:{line}: {key}: ")
-    assert problem in said
+    with pytest.raises(ConfigError) as caught:
+        check_home(Home(place / "north"))
+    assert str(caught.value).startswith(f"{file}:{line}: {key}: ")
+    assert problem in str(caught.value)
 
 
 @pytest.mark.parametrize(

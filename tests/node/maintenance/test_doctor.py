@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from api_calls import equip, released, submit_record
+from audited import run
 from comity.node.api.http_server import open_socket
 from comity.node.client import NodeClient
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
@@ -35,6 +36,7 @@ from comity.protocol.deciding.editions import Edition
 from command_line import comity, problem_of
 from houses import found, hand_of, inhabited, make_member
 from manual_clock import ManualClock
+from older_stores import sql
 from world import NORTH, SOUTH, policy_body
 
 SOLO = (NORTH,)
@@ -163,18 +165,13 @@ def with_foreign_card(home: Home) -> None:
     shutil.copy(other.card, home.card)
 
 
-def with_foreign_key(home: Home, name: str) -> None:
-    other = make_member(home.path.parent, SOUTH)
-    for path in home.keys.glob(f"{name}.*"):
-        shutil.copy(other.keys / path.name, path)
+def with_foreign_key(name: str) -> Callable[[Home], None]:
+    def plant(home: Home) -> None:
+        other = make_member(home.path.parent, SOUTH)
+        for path in home.keys.glob(f"{name}.*"):
+            shutil.copy(other.keys / path.name, path)
 
-
-def with_foreign_node_key(home: Home) -> None:
-    with_foreign_key(home, "node")
-
-
-def with_foreign_transport_key(home: Home) -> None:
-    with_foreign_key(home, "transport")
+    return plant
 
 
 def with_store(home: Home, data: bytes, mode: int = 0o600) -> None:
@@ -184,10 +181,7 @@ def with_store(home: Home, data: bytes, mode: int = 0o600) -> None:
 
 def with_schema(home: Home, schema: str) -> None:
     Store(home.store).close()
-    connection = sqlite3.connect(home.store)
-    connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (schema,))
-    connection.commit()
-    connection.close()
+    sql(home.store, "UPDATE facts SET value = ? WHERE name = 'schema'", schema)
 
 
 def with_a_damaged_page(home: Home) -> None:
@@ -198,10 +192,7 @@ def with_a_damaged_page(home: Home) -> None:
 
 
 def with_another_database(home: Home) -> None:
-    connection = sqlite3.connect(home.store)
-    connection.execute("CREATE TABLE other (x)")
-    connection.commit()
-    connection.close()
+    sql(home.store, "CREATE TABLE other (x)")
     home.store.chmod(0o600)
 
 
@@ -229,9 +220,9 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
     ("tokens", lambda home: home.token("reader").unlink(), "cannot be read", "comity node start"),
     ("tokens", lambda home: home.token("bridge").chmod(0o644), "other users can read", "chmod -R go="),
     ("card", with_foreign_card, f"it names spiffe://{SOUTH}/node/n1", "tar xf BACKUP"),
-    ("card", with_foreign_node_key, "its node key differs", "comity key renew"),
-    ("card", with_foreign_transport_key, "its transport key differs", "rm "),
-    ("certificate", with_foreign_transport_key, "for another transport key", "comity coalition sign"),
+    ("card", with_foreign_key("node"), "its node key differs", "comity key renew"),
+    ("card", with_foreign_key("transport"), "its transport key differs", "rm "),
+    ("certificate", with_foreign_key("transport"), "for another transport key", "comity coalition sign"),
     (
         "observation",
         lambda home: home.observed.write_text("{}"),
@@ -240,7 +231,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
     ),
     ("coalition", with_changed_record, "", "comity coalition join"),
     ("certificate", without_certificate, "there is none for", "comity coalition sign"),
-    ("certificate", with_foreign_node_key, "there is none for", "comity coalition sign"),
+    ("certificate", with_foreign_key("node"), "there is none for", "comity coalition sign"),
     (
         "store",
         lambda home: with_store(home, b"SQLite format 3\0" + bytes(4_080), 0o644),
@@ -306,11 +297,7 @@ def test_a_release_whose_engine_is_not_accepted(home: Home, monkeypatch: pytest.
 def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     versions: dict[str, str | None] = {"libp2p": "0.9.0", "cedarpy": "4.13.0", "hypercorn": None}
     real = doctor_machine._version
-    monkeypatch.setattr(
-        doctor_machine,
-        "_version",
-        lambda name: versions.get(name, real(name)) if name in versions else real(name),
-    )
+    monkeypatch.setattr(doctor_machine, "_version", lambda name: versions.get(name, real(name)))
     found_here = {finding.about: finding.sentence for finding in of(looked(home), "packages")}
     assert found_here["libp2p"] == "0.9.0 is installed, but Comity needs 0.8.1"
     assert found_here["hypercorn"] == "it is not installed. Install it from Comity's source folder"
@@ -406,10 +393,7 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
     store.put(read_coalition(home.coalition).epochs, durable=True)
     store.close()
     assert the(looked(home), "epoch").sentence == "file and store are at epoch 0"
-    connection = sqlite3.connect(home.store)
-    connection.execute("UPDATE records SET number = 3 WHERE kind = 'epoch'")
-    connection.commit()
-    connection.close()
+    sql(home.store, "UPDATE records SET number = 3 WHERE kind = 'epoch'")
     finding = the(looked(home), "epoch")
     assert (finding.verdict, finding.sentence[:24]) == ("warning", "the node is at epoch 3, ")
 
@@ -509,11 +493,9 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
         await equip(house, days=60)
         await released(house)
         before = contents(house.home.path)
-        said = await trio.to_thread.run_sync(
-            lambda: comity("node", "doctor", "--home", house.home.path, "--json").json
-        )
+        report = (await run(house, "node", "doctor", "--json")).json
         assert contents(house.home.path) == before
-        by_check = {each["check"]: each for each in said["checks"]}
+        by_check = {each["check"]: each for each in report["checks"]}
         assert "nothing that waits here was declined" in by_check["clock"]["sentence"]
         for check in (
             "node",
@@ -550,9 +532,7 @@ async def test_credentials_and_consents_that_end_or_name_nothing(place: Path) ->
         renewed = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert renewed.verdict == "ok"
         # The preview of a pull request is made to end.
-        await trio.to_thread.run_sync(
-            lambda: comity("preview", "start", "pr-11", "--class", "data-steward", "--home", house.home.path)
-        )
+        await run(house, "preview", "start", "pr-11", "--class", "data-steward")
         assert await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials")) == renewed
         await equip(house, subject="automation/pr-12", days=5, realms=("preview/pr-12",))
         preview = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
@@ -630,11 +610,9 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
         home.token("reader").unlink()
         home.process_lock.touch(0o600)
         before = contents(home.path)
-        said = await trio.to_thread.run_sync(
-            lambda: comity("node", "start", "--home", home.path, status=2).errors
-        )
-        assert "Stop that node and start it again" in said
-        assert f"To stop it: `kill {os.getpid()}`, or `systemctl stop" in said
+        errors = (await run(houses[NORTH], "node", "start", status=2)).errors
+        assert "Stop that node and start it again" in errors
+        assert f"To stop it: `kill {os.getpid()}`, or `systemctl stop" in errors
         assert contents(home.path) == before
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import trio
 
+from audited import run
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
@@ -58,9 +58,7 @@ async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Pa
     file = place / "next.toml"
     write_coalition(file, grown(homes, newcomer))
     async with inhabited(homes) as houses:
-        await trio.to_thread.run_sync(
-            lambda: comity("coalition", "join", file, "--home", homes[NORTH].path, "--json")
-        )
+        await run(houses[NORTH], "coalition", "join", file, "--json")
         await houses[SOUTH].until(lambda status: status["epoch"] == 1)
         wait = Wait(DEADLINE_S)
         while parse_roots(homes[SOUTH].roots.read_text()).epoch_number != 1:

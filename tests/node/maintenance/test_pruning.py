@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from comity.node.views.uses import Period, uses
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.writing.envelope import SignedRecord
 from command_line import comity
-from houses import found, short_folder
+from houses import found
 from nodes import still
 from older_stores import sql
 from stories import permit_of
@@ -168,14 +168,9 @@ def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int
         assert past.bundles(still(past.world, NORTH, store)) == past.before
 
 
-@pytest.fixture
-def home() -> Iterator[Path]:
-    with short_folder() as place:
-        yield found(place, (NORTH, SOUTH))[NORTH].path
-
-
 @pytest.mark.quick
-def test_the_command_says_first_what_it_removes(home: Path) -> None:
+def test_the_command_says_first_what_it_removes(place: Path) -> None:
+    home = found(place, (NORTH, SOUTH))[NORTH].path
     words = ("node", "prune", "--older-than", 365, "--home", home)
     assert "there is no store yet" in comity(*words, status=2).errors
     file = home / "store.sqlite3"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -36,9 +37,18 @@ from world import FOUR, NORTH, SOUTH
 
 
 @pytest.fixture
-def homes() -> Iterator[dict[str, Home]]:
-    with short_folder() as place:
-        yield found(place, (NORTH, SOUTH))
+def homes(place: Path) -> dict[str, Home]:
+    return found(place, (NORTH, SOUTH))
+
+
+@pytest.fixture
+def north(homes: dict[str, Home]) -> Home:
+    return homes[NORTH]
+
+
+def keep(home: Home, records: Iterable[SignedRecord]) -> None:
+    with closing(Store(home.store)) as store:
+        store.put(records)
 
 
 def credential(home: Home, subject: str, key: PublicKey, *assets: str) -> SignedRecord:
@@ -58,9 +68,7 @@ def credential(home: Home, subject: str, key: PublicKey, *assets: str) -> Signed
     )
     author = hand.organization(None, hand.coalition_id())
     record = author.write("credential", body, now(), name=body.subject, number=1)
-    store = Store(home.store)
-    store.put([record])
-    store.close()
+    keep(home, [record])
     return record
 
 
@@ -87,23 +95,13 @@ def renewed(home: Home, key: Path, *words: object, status: int = 0) -> Any:
     return comity(*command, status=status).json
 
 
-def learn(home: Home) -> None:
-    """Take the records of the coalition file into the store, as a node does when it starts."""
-    store = Store(home.store)
-    store.put(hand_of(home).coalition().records)
-    store.close()
-
-
 def key_of(letter: bytes) -> PublicKey:
     return SigningKey.from_seed(letter * 32).public
 
 
 @pytest.mark.slow
-def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody(
-    homes: dict[str, Home],
-) -> None:
+def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody(north, homes) -> None:
     """Nothing in a record shows who had the key: whoever renews names what was meant."""
-    north = homes[NORTH]
     genuine = credential(north, "agent/a1", key_of(b"a"))
     thiefs = credential(north, "agent/a2", key_of(b"t"), f"{NORTH}/**")
     key = rekeyed(homes)
@@ -116,11 +114,8 @@ def test_what_a_thief_signed_with_an_organizations_key_is_signed_again_by_nobody
     assert [each["record"] for each in done["void"]] == [thiefs.id.hex()]
 
 
-def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(
-    homes: dict[str, Home],
-) -> None:
+def test_what_a_thief_certified_with_an_organizations_key_is_no_node_of_it_any_more(north, homes) -> None:
     """It would be connected with, be read what members tell each other, and keep revocations from being effective."""
-    north = homes[NORTH]
     hand, card = hand_of(north), read_card(north.card)
     thief = hand.organization(None, hand.coalition_id())
     stolen = replace(
@@ -151,10 +146,9 @@ def finding(home: Home, check: str) -> Any:
 
 @pytest.mark.slow
 async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it_and_restart(
-    homes: dict[str, Home],
+    north, homes
 ) -> None:
     """Its node hears of the epoch from the others, so nobody types `coalition join` in its home."""
-    north = homes[NORTH]
     async with inhabited(homes) as houses:
         key = await trio.to_thread.run_sync(rekeyed, homes, SOUTH)
         await houses[NORTH].until(lambda status: status["epoch"] == 1)
@@ -186,10 +180,9 @@ def test_signing_the_coalition_file_certifies_a_node_anew_if_its_key_was_dropped
 
 
 def test_a_renewal_brings_the_card_up_to_date_after_the_node_took_another_organization_key(
-    homes: dict[str, Home],
+    north, homes
 ) -> None:
     """As in a home whose card came from a backup."""
-    north = homes[NORTH]
     before = read_card(north.card)
     key = rekeyed(homes)
     write_card(north.card, before)
@@ -200,8 +193,7 @@ def test_a_renewal_brings_the_card_up_to_date_after_the_node_took_another_organi
     assert finding(north, "membership")["verdict"] == "ok"
 
 
-def test_signing_a_credential_again_leaves_a_certified_node_its_key(homes: dict[str, Home]) -> None:
-    north = homes[NORTH]
+def test_signing_a_credential_again_leaves_a_certified_node_its_key(north, homes) -> None:
     held = credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     assert renewed(north, key)["new_key"]
@@ -213,19 +205,18 @@ def test_signing_a_credential_again_leaves_a_certified_node_its_key(homes: dict[
 
 
 @pytest.mark.slow
-def test_what_was_signed_again_is_so_once(homes: dict[str, Home]) -> None:
-    north = homes[NORTH]
+def test_what_was_signed_again_is_so_once(north, homes) -> None:
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     for times in (1, 0):
         done = renewed(north, key, "--again", "all")
         assert len(done["again"]) == times
-        learn(north)
+        # A node does this when it starts.
+        keep(north, hand_of(north).coalition().records)
 
 
 @pytest.mark.slow
-def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(homes: dict[str, Home]) -> None:
-    north = homes[NORTH]
+def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(north, homes) -> None:
     held = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
     key = rekeyed(homes)
     renewed(north, key)
@@ -234,8 +225,7 @@ def test_what_the_node_held_by_a_given_up_key_goes_to_its_newest_key(homes: dict
     assert credential_body(again).key == load_public(north.keys / "node.pub.json")
 
 
-def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(homes: dict[str, Home]) -> None:
-    north = homes[NORTH]
+def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(north) -> None:
     credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
     renewed(north, north.key("organization"))
     (again,) = renewed(north, north.key("organization"))["again"]
@@ -243,10 +233,7 @@ def test_a_node_that_is_renewed_twice_before_it_starts_keeps_what_it_held(homes:
     assert credential_body(found[again["record"]]).key == load_public(north.keys / "node.pub.json")
 
 
-def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
-    homes: dict[str, Home],
-) -> None:
-    north = homes[NORTH]
+def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(north) -> None:
     left = create_key(north.key("node.next")).public
     (north.keys / "node.next.pub.json").unlink()
     renewed(north, north.key("organization"))
@@ -254,24 +241,20 @@ def test_a_key_that_an_interrupted_renewal_left_without_its_companion_is_taken(
     assert not list(north.keys.glob("*next*"))
 
 
-def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> None:
+def test_a_forged_record_in_the_store_is_not_signed(north) -> None:
     """Whoever writes into a store, or into a backup, has the organization sign nothing."""
-    north = homes[NORTH]
     genuine = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
     header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
     forged = assemble(encode(header), genuine.body_bytes, genuine.signatures)
-    store = Store(north.store)
-    store.put([forged])
-    store.close()
+    keep(north, [forged])
     (again,) = renewed(north, north.key("organization"))["again"]
     (record,) = hand_of(north).coalition().of_kind("credential")
     assert record.id.hex() == again["record"]
     assert credential_body(record).previous == genuine.id
 
 
-def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(homes: dict[str, Home]) -> None:
+def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> None:
     """An agent's key under a second name would work on for whoever stole it."""
-    north = homes[NORTH]
     both = [credential(north, name, key_of(b"a")) for name in ("agent/a1", "operator/7f3a")]
     credential(north, "agent/a2", key_of(b"b"))
     replaced = replace_key(hand_of(north), "agent/a1", None, None, reason="key_stolen")
@@ -279,10 +262,7 @@ def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(homes: dict[s
 
 
 @pytest.mark.slow
-def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(
-    homes: dict[str, Home],
-) -> None:
-    north = homes[NORTH]
+def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(north, homes) -> None:
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
     with pytest.raises(ConfigError, match="no credential"):

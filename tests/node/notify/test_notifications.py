@@ -8,8 +8,8 @@ import hmac
 import json
 import socket
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from pathlib import Path
@@ -132,30 +132,23 @@ def test_what_is_remembered_is_bounded() -> None:
 # A receiver
 
 
-@dataclass
-class Counted:
-    results: list[str] = field(default_factory=list[str])
-
-    async def until(self, *wanted: str) -> None:
-        wait = Wait(DEADLINE_S)
-        while self.results != list(wanted):
-            assert len(self.results) <= len(wanted), self.results
-            await wait.let_run(self.results)
-
-
-async def told_by(work: Callable[[Webhook], None], url: str, *wanted: str) -> None:
-    counted = Counted()
-    webhook = Webhook(url, SECRET, counted.results.append)
-    work(webhook)
+async def delivers(url: str, *wanted: str, events: Iterable[Any] = (1,)) -> None:
+    """Send events to a webhook, and wait for these results."""
+    results: list[str] = []
+    webhook, wait = Webhook(url, SECRET, results.append), Wait(DEADLINE_S)
+    for event in events:
+        webhook.put(event)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(webhook.deliver)
-        await counted.until(*wanted)
+        while results != list(wanted):
+            assert len(results) <= len(wanted), results
+            await wait.let_run(results)
         nursery.cancel_scope.cancel()
 
 
 async def test_what_is_told_is_signed() -> None:
     with receiver() as mine:
-        await told_by(lambda webhook: webhook.put({"event": "waits"}), mine.url, "sent")
+        await delivers(mine.url, "sent", events=[{"event": "waits"}])
         headers, body = mine.told.get(timeout=DEADLINE_S)
     at, code = (part.partition("=")[2] for part in headers["Comity-Signature"].split(","))
     expected = hmac.new(SECRET, f"{at}.".encode() + body, hashlib.sha256).hexdigest()
@@ -166,7 +159,7 @@ async def test_what_is_told_is_signed() -> None:
 
 async def test_a_receiver_that_is_down_is_told_later(quick: None) -> None:
     with receiver(503, 429, 500) as mine:
-        await told_by(lambda webhook: webhook.put(1), mine.url, "sent")
+        await delivers(mine.url, "sent")
         assert mine.asked == 4
 
 
@@ -175,7 +168,7 @@ async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: p
     monkeypatch.setattr("comity.node.notify.webhook.RETRY_AFTER_S_MAX", 0.3)
     began = time.monotonic()
     with receiver(429, 503, retry_after="86400") as mine:
-        await told_by(lambda webhook: webhook.put(1), mine.url, "sent")
+        await delivers(mine.url, "sent")
     assert time.monotonic() - began >= 0.6
 
 
@@ -193,33 +186,28 @@ async def test_a_receiver_behind_a_proxy_is_told(place: Path, quick: None) -> No
         proxy({"[2001:db8::1]:443": int(mine.url.rpartition(":")[2])}) as between,
         through(between.url, SSL_CERT_FILE=str(place / "server.pem")),
     ):
-        await told_by(lambda webhook: webhook.put(1), "https://[2001:db8::1]/hook", "sent")
+        await delivers("https://[2001:db8::1]/hook", "sent")
         headers, _ = mine.told.get(timeout=DEADLINE_S)
         assert headers["Host"] == "[2001:db8::1]"
         assert "Proxy-Authorization" not in headers
         # A proxy is not asked for this machine, and a wrong one is reported at once.
-        await told_by(lambda webhook: webhook.put(1), "http://[::1]:1", *["failed"])
+        await delivers("http://[::1]:1", *["failed"])
         assert len(between.asked) == 1
     with through("socks5://127.0.0.1:1"):
-        await told_by(lambda webhook: webhook.put(1), "https://alerts.example", "failed")
+        await delivers("https://alerts.example", "failed")
 
 
 async def test_who_answers_without_end_is_hung_up_on(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each such answer would keep a thread, and nobody would be told anything once there is none left."""
     monkeypatch.setattr("comity.node.notify.webhook.TIMEOUT_S", 0.2)
     with receiver(*[100] * THREADS_MAX) as mine:
-        await told_by(lambda webhook: webhook.put(1), mine.url, "sent")
+        await delivers(mine.url, "sent")
         assert mine.asked > THREADS_MAX
 
 
 async def test_who_refuses_is_not_asked_again(quick: None) -> None:
     with receiver(400, 302) as mine:
-
-        def put(webhook: Webhook) -> None:
-            for number in range(3):
-                webhook.put(number)
-
-        await told_by(put, mine.url, "failed", "failed", "sent")
+        await delivers(mine.url, "failed", "failed", "sent", events=range(3))
         assert mine.asked == 3
         assert json.loads(mine.told.get(timeout=DEADLINE_S)[1]) == 2
 
@@ -227,21 +215,21 @@ async def test_who_refuses_is_not_asked_again(quick: None) -> None:
 @pytest.mark.slow
 async def test_nobody_is_tried_for_ever(quick: None) -> None:
     with receiver(*[500] * ATTEMPTS_MAX) as mine:
-        await told_by(lambda webhook: webhook.put(1), mine.url, "failed")
+        await delivers(mine.url, "failed")
         assert mine.asked == ATTEMPTS_MAX
 
 
 async def test_of_too_much_the_oldest_is_dropped() -> None:
-    counted = Counted()
-    webhook = Webhook("http://127.0.0.1:9", b"", counted.results.append)
+    results: list[str] = []
+    webhook = Webhook("http://127.0.0.1:9", b"", results.append)
     for number in range(QUEUE_MAX + 2):
         webhook.put(number)
-    assert counted.results == ["dropped", "dropped"]
+    assert results == ["dropped", "dropped"]
     assert webhook._queue[0] == ("", b"2")
 
 
 async def test_a_partner_that_asks_for_much_hides_nothing_of_anothers() -> None:
-    webhook = Webhook("http://127.0.0.1:9", b"", Counted().results.append)
+    webhook = Webhook("http://127.0.0.1:9", b"", lambda _: None)
     webhook.put("own", NORTH)
     for number in range(3 * QUEUE_MAX):
         webhook.put(number, SOUTH)
@@ -362,9 +350,7 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
 @pytest.mark.slow
 async def test_a_receiver_that_hangs_holds_up_nothing(place: Path) -> None:
     homes = found(place, (NORTH,))
-    with socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))
-        silent.listen()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
         with_webhook(homes[NORTH], f"http://127.0.0.1:{silent.getsockname()[1]}/")
         async with inhabited(homes) as houses:
             north = houses[NORTH]
@@ -437,6 +423,7 @@ def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) 
     home = found(place, (NORTH,))[NORTH]
     with_webhook(home, "https://alerts.example/")
     assert read_home_contents(home).notify_secret == SECRET
+    assert SECRET.decode() not in repr(read_home_contents(home))
     secret = home.path / "webhook.secret"
     secret.chmod(0o640)
     with pytest.raises(ConfigError, match="chmod 600"):
@@ -448,10 +435,3 @@ def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) 
     secret.unlink()
     with pytest.raises(ConfigError, match="cannot be read"):
         read_home_contents(home)
-    assert SECRET.decode() not in repr(replace(read_house_without(home), notify_secret=SECRET))
-
-
-def read_house_without(home: Home) -> Any:
-    config = read_config(home.config)
-    write_config(home.config, replace(config, notify_secret_file=""), replace=True)
-    return read_home_contents(home)

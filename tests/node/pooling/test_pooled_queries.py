@@ -94,15 +94,18 @@ def test_the_proof_and_a_fingerprint_are_enough(members, pooled):
     assert verify("home")["error"]["code"] == "roots_other"
 
 
+def checked_proof(members, proof, *words, status=0):
+    return command_line.comity("verify", proof, "--roots", roots(members[0]), *words, status=status)
+
+
 def test_a_stranger_pools_the_answers_again(members, pooled):
-    verify = ("verify", pooled[2], "--roots", roots(members[0]))
-    verified = command_line.comity(*verify, "--json").json
+    verified = checked_proof(members, pooled[2], "--json").json
     assert (verified["level"], verified["sites"], verified["version"]) == (
         "re-judged",
         [NORTH, SOUTH],
         pooled[1]["version"],
     )
-    assert "30 to 34" in command_line.comity(*verify).output
+    assert "30 to 34" in checked_proof(members, pooled[2]).output
 
 
 @pytest.mark.parametrize(
@@ -125,10 +128,7 @@ def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
     (tmp_path / "proof").write_bytes(
         msgspec.structs.replace(proof, **change(*proof.answers.values())).written()
     )
-    assert (
-        words
-        in command_line.comity("verify", tmp_path / "proof", "--roots", roots(members[0]), status=1).errors
-    )
+    assert words in checked_proof(members, tmp_path / "proof", status=1).errors
 
 
 @pytest.mark.slow
@@ -195,7 +195,7 @@ def test_verify_calls_no_binned_median_exact(members, pooled, tmp_path):
     members[0].comity(
         "pool", f"SELECT median(days) FROM {pooled[0]} WHERE ward = 'east'", "--proof", tmp_path / "proof"
     )
-    shown = command_line.comity("verify", tmp_path / "proof", "--roots", roots(members[0])).output
+    shown = checked_proof(members, tmp_path / "proof").output
     assert "2 of 2 no" in " ".join(shown.split())
 
 
@@ -290,15 +290,7 @@ def test_a_decline_stands(members):
         other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq-reason")
         decline = ("release", "decline", asked(north, "checked")["answer_asset"], "--yes", *officer(north))
         assert "would read this reason" in north.says(*decline, status=1)
-    north.comity(
-        "release",
-        "decline",
-        asked(north, "checked")["answer_asset"],
-        "--reason",
-        "zq-reason",
-        "--yes",
-        *officer(north),
-    )
+    north.comity(*decline, "--reason", "zq-reason")
     visits(east=50).to_csv(file, index=False)
     offer(north, institute, "checked", file)
     told = institute.says("pool", sql, status=WAITS)

@@ -283,29 +283,21 @@ async def test_a_life_is_told(place: Path) -> None:
 # How many there are
 
 
-class Now:
-    def __init__(self) -> None:
-        self.seconds = 0.0
-
-    def __call__(self) -> float:
-        return self.seconds
-
-
 def line(event: str, **fields: Any) -> logging.LogRecord:
     said: Any = {"event": event, **fields}
     return logging.LogRecord("comity.node", logging.WARNING, "", 0, said, None, None)
 
 
 def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None:
-    now = Now()
-    bound = LineBound(now)
+    seconds = 0.0
+    bound = LineBound(lambda: seconds)
     written = [bound.filter(line("page_unreadable", peer="a", detail=str(i))) for i in range(1_000)]
     assert written == [True] * PEER_LINES + [False] * (1_000 - PEER_LINES)
     assert bound.dropped == 1_000 - PEER_LINES
     # Neither another peer nor another event pays for it.
     assert bound.filter(line("page_unreadable", peer="b"))
     assert bound.filter(line("peer_down", peer="a"))
-    now.seconds = PEER_LINE_EVERY_S
+    seconds = PEER_LINE_EVERY_S
     late = line("page_unreadable", peer="a")
     assert bound.filter(late)
     assert late.msg == {"event": "page_unreadable", "peer": "a", "dropped": 1_000 - PEER_LINES}
@@ -314,22 +306,22 @@ def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None
 
 @pytest.mark.slow
 def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
-    now = Now()
-    bound = LineBound(now)
+    seconds = 0.0
+    bound = LineBound(lambda: seconds)
     written = 0
     for second in range(0, 86_400, 10):
-        now.seconds = float(second)
+        seconds = float(second)
         written += bound.filter(line("stream_rules_broken", peer="a"))
     assert written <= PEER_LINES + 1_440
 
 
 def test_lines_about_nobody_are_bounded_too() -> None:
-    bound = LineBound(Now())
+    bound = LineBound(lambda: 0.0)
     assert sum(bound.filter(line("request", path=f"/{i}")) for i in range(2 * EVENT_LINES)) == EVENT_LINES
 
 
 def test_what_is_told_apart_is_bounded() -> None:
-    bound = LineBound(Now())
+    bound = LineBound(lambda: 0.0)
     for number in range(2 * SEEN_MAX):
         bound.filter(line("peer_up", peer=str(number)))
     assert len(bound._seen) == SEEN_MAX

@@ -207,9 +207,7 @@ def test_other_machines_never_reach_the_port(place: Path, where: str) -> None:
 
 async def test_a_port_that_is_taken_is_said(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
         set_port(home, f"127.0.0.1:{taken.getsockname()[1]}")
         with pytest.RaisesGroup(
             pytest.RaisesExc(ConfigError, match="metrics_listen"), flatten_subgroups=True
