@@ -38,11 +38,22 @@ WARY = RULES + (
 
 
 @pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
+def world():
+    return World()
 
 
-async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump: object) -> None:
+@pytest.fixture
+async def nodes(world):
+    async with running(world) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def north(nodes):
+    return nodes[NORTH]
+
+
+async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(autojump_clock) -> None:
     world = World(FOUR, policy=policy_body(WARY))
     async with running(world) as nodes:
         north, institute, south, board = (nodes[name] for name in (NORTH, INSTITUTE, SOUTH, BOARD))
@@ -67,118 +78,105 @@ async def test_a_failed_version_is_rolled_back_and_its_descendants_are_marked(au
         assert "input_marked_unseen" in {cause.code for cause in answer.causes}
 
 
-async def test_numbers_go_on_after_a_rollback(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        first = await make(north, world, "plain/a")
-        second = await make(north, world, "plain/a", run="2")
-        await say(north, second)
-        await until(lambda: head(north, A) == first)
-        third = await make(north, world, "plain/a", run="3")
-        record: Any = north.core.holdings.get(third)
-        assert (record.body.generation, record.body.previous) == (3, first)
-        assert head(north, A) == third
-        # And once more: behind the third lies the first, for the second was taken back.
-        await say(north, third)
-        await until(lambda: head(north, A) == first)
-        fourth: Any = north.core.holdings.get(await make(north, world, "plain/a", run="4"))
-        assert (fourth.body.generation, fourth.body.previous) == (4, first)
-        assert all(not node.core.holdings.state.of_kind("misbehaviour") for node in nodes.values())
+async def test_numbers_go_on_after_a_rollback(autojump_clock, world, nodes, north):
+    first = await make(north, world, "plain/a")
+    second = await make(north, world, "plain/a", run="2")
+    await say(north, second)
+    await until(lambda: head(north, A) == first)
+    third = await make(north, world, "plain/a", run="3")
+    record: Any = north.core.holdings.get(third)
+    assert (record.body.generation, record.body.previous) == (3, first)
+    assert head(north, A) == third
+    # And once more: behind the third lies the first, for the second was taken back.
+    await say(north, third)
+    await until(lambda: head(north, A) == first)
+    fourth: Any = north.core.holdings.get(await make(north, world, "plain/a", run="4"))
+    assert (fourth.body.generation, fourth.body.previous) == (4, first)
+    assert all(not node.core.holdings.state.of_kind("misbehaviour") for node in nodes.values())
 
 
 @pytest.mark.quick
 async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which_to_put_back(
-    autojump: object,
-) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        first = await make(north, world, "plain/a")
-        before = await asked(north, world, "plain/b", A)
-        second = await make(north, world, "plain/a", run="2")
-        bytes_of = {first: b"plain/a 1", second: b"plain/a 2"}
+    autojump_clock, world, north
+):
+    first = await make(north, world, "plain/a")
+    before = await asked(north, world, "plain/b", A)
+    second = await make(north, world, "plain/a", run="2")
+    bytes_of = {first: b"plain/a 1", second: b"plain/a 2"}
 
-        def read(version: bytes, intent: str = "") -> Any:
-            content = bytes_of[version]
-            sidecar = sidecar_for(north.core, version)
-            return reads.read(
-                north.core, ReadForm(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
-            )
+    def read(version: bytes, intent: str = "") -> Any:
+        content = bytes_of[version]
+        sidecar = sidecar_for(north.core, version)
+        return reads.read(
+            north.core, ReadForm(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
+        )
 
-        assert read(second).admitted
-        # A writer that was late may have put the first one in the place of the second.
-        older = read(first)
-        assert (older.admitted, older.put_back) == (False, sha256(bytes_of[second]).hex())
-        # What was decided on the first one reads nothing else, and has nothing put back over the second.
-        newer = read(second, before.intent)
-        assert (newer.admitted, newer.actuation, newer.put_back) == (False, first.hex(), "")
-        await say(north, second)
-        await until(lambda: head(north, A) == first)
-        refused = read(second)
-        assert (refused.admitted, refused.put_back) == (False, sha256(bytes_of[first]).hex())
-        assert "generation 2 of clinic-north.example/plain/a was rolled back" in refused.causes[0].message
-        assert read(first).admitted
-        answer = await asked(north, world, "plain/a", run="3")
-        started = await north.service.call(lambda: starts.start(north.core, StartForm(answer.intent, A)))
-        assert started.put_back == sha256(bytes_of[first]).hex()
+    assert read(second).admitted
+    # A writer that was late may have put the first one in the place of the second.
+    older = read(first)
+    assert (older.admitted, older.put_back) == (False, sha256(bytes_of[second]).hex())
+    # What was decided on the first one reads nothing else, and has nothing put back over the second.
+    newer = read(second, before.intent)
+    assert (newer.admitted, newer.actuation, newer.put_back) == (False, first.hex(), "")
+    await say(north, second)
+    await until(lambda: head(north, A) == first)
+    refused = read(second)
+    assert (refused.admitted, refused.put_back) == (False, sha256(bytes_of[first]).hex())
+    assert "generation 2 of clinic-north.example/plain/a was rolled back" in refused.causes[0].message
+    assert read(first).admitted
+    answer = await asked(north, world, "plain/a", run="3")
+    started = await north.service.call(lambda: starts.start(north.core, StartForm(answer.intent, A)))
+    assert started.put_back == sha256(bytes_of[first]).hex()
 
 
 @pytest.mark.parametrize("why", ["first", "irreversible", "both_failed"])
-async def test_what_cannot_be_put_back_is_in_quarantine(autojump: object, why: str) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        last = before = await make(north, world, "plain/a", reversible=why != "irreversible")
-        if why != "first":
-            last = await make(north, world, "plain/a", run="2", reversible=why != "irreversible")
-        if why == "both_failed":
-            await say(north, before)
-            await until(lambda: state(north, before) == "quarantined")
-            assert head(north, A) == last, "the newest version stands, whatever became of those before"
-        await say(north, last)
-        await until(lambda: all(spoken_of(node, last) for node in nodes.values()))
-        assert (head(north, A), state(north, last)) == (last, "quarantined")
-        # Nobody may use it, and its writer makes it anew.
-        answer = await asked(nodes[INSTITUTE], world, "plain/b", A)
-        assert answer.outcome == "refuse"
-        assert {"actuation_quarantined", "verification_failed"} <= {cause.code for cause in answer.causes}
-        anew: Any = north.core.holdings.get(await make(north, world, "plain/a", run="9"))
-        assert anew.body.previous == last
+async def test_what_cannot_be_put_back_is_in_quarantine(autojump_clock, why, world, nodes, north):
+    last = before = await make(north, world, "plain/a", reversible=why != "irreversible")
+    if why != "first":
+        last = await make(north, world, "plain/a", run="2", reversible=why != "irreversible")
+    if why == "both_failed":
+        await say(north, before)
+        await until(lambda: state(north, before) == "quarantined")
+        assert head(north, A) == last, "the newest version stands, whatever became of those before"
+    await say(north, last)
+    await until(lambda: all(spoken_of(node, last) for node in nodes.values()))
+    assert (head(north, A), state(north, last)) == (last, "quarantined")
+    # Nobody may use it, and its writer makes it anew.
+    answer = await asked(nodes[INSTITUTE], world, "plain/b", A)
+    assert answer.outcome == "refuse"
+    assert {"actuation_quarantined", "verification_failed"} <= {cause.code for cause in answer.causes}
+    anew: Any = north.core.holdings.get(await make(north, world, "plain/a", run="9"))
+    assert anew.body.previous == last
 
 
-async def test_an_owner_of_the_input_has_its_descendants_taken_back(autojump: object) -> None:
+async def test_an_owner_of_the_input_has_its_descendants_taken_back(autojump_clock, world, nodes):
     """North owns a part of what the institute makes from its data, verifies it by itself, and is heard."""
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await make(north, world, "plain/a")
-        b = await make(institute, world, "plain/b", A)
-        again = await make(institute, world, "plain/b", A, run="2")
-        await north.service.fetch_head(B, "")
-        assert (await say(north, again)).counts
-        await until(lambda: head(institute, B) == b)
-        assert state(institute, again) == "rolled_back"
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await make(north, world, "plain/a")
+    b = await make(institute, world, "plain/b", A)
+    again = await make(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    assert (await say(north, again)).counts
+    await until(lambda: head(institute, B) == b)
+    assert state(institute, again) == "rolled_back"
 
 
-async def test_who_has_no_say_moves_nobody(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, south = nodes[NORTH], nodes[SOUTH]
-        first = await make(north, world, "plain/a")
-        second = await make(north, world, "plain/a", run="2")
-        b = await make(nodes[INSTITUTE], world, "plain/b", A)
-        await south.service.fetch_head(A, "")
-        said = await say(south, second)
-        assert not said.counts
-        await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
-        assert head(north, A) == second != first
-        assert marks(nodes[INSTITUTE], b) == []
-        rows = reports_on(north.core, second)["said"]
-        assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
+async def test_who_has_no_say_moves_nobody(autojump_clock, world, nodes):
+    north, south = nodes[NORTH], nodes[SOUTH]
+    first = await make(north, world, "plain/a")
+    second = await make(north, world, "plain/a", run="2")
+    b = await make(nodes[INSTITUTE], world, "plain/b", A)
+    await south.service.fetch_head(A, "")
+    said = await say(south, second)
+    assert not said.counts
+    await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
+    assert head(north, A) == second != first
+    assert marks(nodes[INSTITUTE], b) == []
+    rows = reports_on(north.core, second)["said"]
+    assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
 
 
-async def test_a_check_that_passes_after_all_takes_marks_back(autojump: object) -> None:
+async def test_a_check_that_passes_after_all_takes_marks_back(autojump_clock) -> None:
     world = World(FOUR, policy=policy_body(WARY))
     async with running(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]
@@ -200,81 +198,71 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump: object) 
         assert again.outcome == "execute"
 
 
-async def test_only_a_check_looks_again_at_what_failed_one(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        a = await make(north, world, "plain/a")
-        content = b"plain/a 1"
-        form = ReadForm("", A, sha256(content).hex(), len(content))
+async def test_only_a_check_looks_again_at_what_failed_one(autojump_clock, world, north):
+    a = await make(north, world, "plain/a")
+    content = b"plain/a 1"
+    form = ReadForm("", A, sha256(content).hex(), len(content))
 
-        def admitted(*, to_check: bool, intent: str = "") -> bool:
-            asked = dataclasses.replace(form, to_check=to_check, intent=intent)
-            return bool(reads.read(north.core, asked).admitted)
+    def admitted(*, to_check: bool, intent: str = "") -> bool:
+        asked = dataclasses.replace(form, to_check=to_check, intent=intent)
+        return bool(reads.read(north.core, asked).admitted)
 
-        failed = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, failed))
-        assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
-        uses = await asked(north, world, "plain/b", A)
-        assert not admitted(to_check=True, intent=uses.intent)
-        await say(north, a)
-        assert not admitted(to_check=True), "what was verified and failed is read by nobody"
+    failed = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
+    await north.service.call(lambda: verifications.checked(north.core, failed))
+    assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
+    uses = await asked(north, world, "plain/b", A)
+    assert not admitted(to_check=True, intent=uses.intent)
+    await say(north, a)
+    assert not admitted(to_check=True), "what was verified and failed is read by nobody"
 
 
-async def test_a_warning_of_a_check_bars_nobody(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        a = await make(north, world, "plain/a")
-        form = CheckForm("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
-        await north.service.call(lambda: verifications.checked(north.core, form))
-        assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
+async def test_a_warning_of_a_check_bars_nobody(autojump_clock, world, nodes, north):
+    a = await make(north, world, "plain/a")
+    form = CheckForm("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
+    await north.service.call(lambda: verifications.checked(north.core, form))
+    assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
 
-async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_return(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await make(north, world, "plain/a")
-        b = await make(institute, world, "plain/b", A)
-        again = await make(institute, world, "plain/b", A, run="2")
-        await north.service.fetch_head(B, "")
-        await institute.stop()
-        said = await say(north, again)
-        reborn = institute.reborn()
-        reborn.core.admit([north.core.holdings.get(bytes.fromhex(said.verification)).record])
-        # Ended between the record and what follows of it: who comes next looks at all that was said before.
-        third = reborn.reborn()
-        third.core.drain()
-        assert head(third, B) == b
-        before = len(third.core.holdings.state.of_kind("actuation"))
-        fourth = third.reborn()
-        fourth.core.drain()
-        assert len(fourth.core.holdings.state.of_kind("actuation")) == before, "it is said once"
+async def test_what_came_while_its_writer_was_down_is_taken_back_after_its_return(
+    autojump_clock, world, nodes
+):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await make(north, world, "plain/a")
+    b = await make(institute, world, "plain/b", A)
+    again = await make(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    await institute.stop()
+    said = await say(north, again)
+    reborn = institute.reborn()
+    reborn.core.admit([north.core.holdings.get(bytes.fromhex(said.verification)).record])
+    # Ended between the record and what follows of it: who comes next looks at all that was said before.
+    third = reborn.reborn()
+    third.core.drain()
+    assert head(third, B) == b
+    before = len(third.core.holdings.state.of_kind("actuation"))
+    fourth = third.reborn()
+    fourth.core.drain()
+    assert len(fourth.core.holdings.state.of_kind("actuation")) == before, "it is said once"
 
 
-async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump: object) -> None:
+async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(autojump_clock, world, nodes):
     """A permit was there before the input was found wrong, and its actuation is carried in late."""
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await make(north, world, "plain/a")
-        a = await make(north, world, "plain/a", run="2")
-        b = await make(institute, world, "plain/b", A)
-        records = ancestry.bundle(institute.core, b)
-        assert records
-        await say(north, a)
-        await until(lambda: state(institute, a) == "rolled_back")
-        # North owns a part of b and had never seen it.
-        north_marks = north.core.holdings.state.of_kind("observation")
-        await north.service.fetch_head(B, "")
-        await until(lambda: marks(north, b))
-        assert len(north.core.holdings.state.of_kind("observation")) >= len(north_marks)
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await make(north, world, "plain/a")
+    a = await make(north, world, "plain/a", run="2")
+    b = await make(institute, world, "plain/b", A)
+    records = ancestry.bundle(institute.core, b)
+    assert records
+    await say(north, a)
+    await until(lambda: state(institute, a) == "rolled_back")
+    # North owns a part of b and had never seen it.
+    north_marks = north.core.holdings.state.of_kind("observation")
+    await north.service.fetch_head(B, "")
+    await until(lambda: marks(north, b))
+    assert len(north.core.holdings.state.of_kind("observation")) >= len(north_marks)
 
 
-async def test_many_descendants_are_marked_in_turns(
-    autojump: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_many_descendants_are_marked_in_turns(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions_to_recheck, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
@@ -286,24 +274,21 @@ async def test_many_descendants_are_marked_in_turns(
 
 
 @pytest.mark.quick
-async def test_only_what_was_promoted_is_verified(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        a = await make(north, world, "plain/a")
-        said = await say(north, a)
-        await until(lambda: state(north, a) == "quarantined")
-        for version, code in (
-            (bytes.fromhex(said.verification), "not_found"),
-            (sha256(b"none"), "not_found"),
-        ):
-            with pytest.raises(Refused) as caught:
-                await say(north, version)
-            assert caught.value.code == code
-        taken: Any = next(r for r in north.core.holdings.state.of_kind("actuation"))
+async def test_only_what_was_promoted_is_verified(autojump_clock, world, north):
+    a = await make(north, world, "plain/a")
+    said = await say(north, a)
+    await until(lambda: state(north, a) == "quarantined")
+    for version, code in (
+        (bytes.fromhex(said.verification), "not_found"),
+        (sha256(b"none"), "not_found"),
+    ):
         with pytest.raises(Refused) as caught:
-            await say(north, taken.id)
-        assert caught.value.code == "not_promoted"
+            await say(north, version)
+        assert caught.value.code == code
+    taken: Any = next(r for r in north.core.holdings.state.of_kind("actuation"))
+    with pytest.raises(Refused) as caught:
+        await say(north, taken.id)
+    assert caught.value.code == "not_promoted"
 
 
 def marks_by(node: RunningNode, version: bytes) -> list[str]:
@@ -317,118 +302,104 @@ async def let_pass(seconds: float) -> None:
         await trio.sleep_forever()
 
 
-async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump: object) -> None:
+async def test_a_version_that_was_passed_over_is_not_gone_back_to(autojump_clock, world, north):
     """Of three the second was found wrong while the third stood; when that is, too, the first one stands."""
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        first, second, third = [await make(north, world, "plain/a", run=run) for run in ("1", "2", "3")]
-        await say(north, second)
-        await until(lambda: spoken_of(north, second))
-        assert (state(north, second), head(north, A)) == ("quarantined", third)
-        await say(north, third)
-        await until(lambda: spoken_of(north, third))
-        assert (state(north, third), head(north, A)) == ("rolled_back", first)
+    first, second, third = [await make(north, world, "plain/a", run=run) for run in ("1", "2", "3")]
+    await say(north, second)
+    await until(lambda: spoken_of(north, second))
+    assert (state(north, second), head(north, A)) == ("quarantined", third)
+    await say(north, third)
+    await until(lambda: spoken_of(north, third))
+    assert (state(north, third), head(north, A)) == ("rolled_back", first)
 
 
-async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        first = await make(north, world, "plain/a")
-        second = await make(north, world, "plain/a", run="2")
-        form = CheckForm("plain/a", first.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, form))
-        await say(north, second)
-        await until(lambda: spoken_of(north, second))
-        assert (state(north, second), head(north, A)) == ("quarantined", second)
+async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump_clock, world, north):
+    first = await make(north, world, "plain/a")
+    second = await make(north, world, "plain/a", run="2")
+    form = CheckForm("plain/a", first.hex(), "rows_there", passed=False)
+    await north.service.call(lambda: verifications.checked(north.core, form))
+    await say(north, second)
+    await until(lambda: spoken_of(north, second))
+    assert (state(north, second), head(north, A)) == ("quarantined", second)
 
 
-async def test_nobody_rolls_back_what_another_made(autojump: object) -> None:
+async def test_nobody_rolls_back_what_another_made(autojump_clock, world, nodes):
     """An owner bars it; which version is the newest is its writer's to say."""
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await make(north, world, "plain/a")
-        await make(institute, world, "plain/b", A)
-        again = await make(institute, world, "plain/b", A, run="2")
-        await north.service.fetch_head(B, "")
-        await institute.stop()
-        made: Any = north.core.holdings.get(again)
-        body = msgspec.structs.replace(made.body, salt=NO_SALT)
-        said = world[NORTH].node.write(
-            "actuation",
-            body,
-            START,
-            subject=(again,),
-            outcome="rolled_back",
-            governance=made.header.governance,
-        )
-        assert [r.id for r in north.core.admit([said]).admitted] == [said.id]
-        assert head(north, B) == again
-        assert state(north, again) == "promoted"
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await make(north, world, "plain/a")
+    await make(institute, world, "plain/b", A)
+    again = await make(institute, world, "plain/b", A, run="2")
+    await north.service.fetch_head(B, "")
+    await institute.stop()
+    made: Any = north.core.holdings.get(again)
+    body = msgspec.structs.replace(made.body, salt=NO_SALT)
+    said = world[NORTH].node.write(
+        "actuation",
+        body,
+        START,
+        subject=(again,),
+        outcome="rolled_back",
+        governance=made.header.governance,
+    )
+    assert [r.id for r in north.core.admit([said]).admitted] == [said.id]
+    assert head(north, B) == again
+    assert state(north, again) == "promoted"
 
 
-async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute, board = nodes[NORTH], nodes[INSTITUTE], nodes[BOARD]
-        await make(north, world, "plain/a")
-        a = await make(north, world, "plain/a", run="2")
-        b = await make(institute, world, "plain/b", A)
-        for node in (north, board):
-            await node.service.fetch_head(B, "")
-            await node.service.fetch_head(A, "")
-        await institute.stop()
-        await say(north, a)
-        await until(lambda: spoken_of(board, a) and marks_by(board, b))
-        assert marks_by(board, b) == marks_by(north, b) == [NORTH]
-        # Another word against the same version, at another time, says nothing new of what was made from it.
-        await let_pass(3)
-        again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
-        await north.service.call(lambda: verifications.verify_version(north.core, again))
-        await until(lambda: len(reports_on(north.core, a)["said"]) == 3)
-        await let_pass(3)
-        assert marks_by(north, b) == [NORTH]
+async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(autojump_clock, world, nodes):
+    north, institute, board = nodes[NORTH], nodes[INSTITUTE], nodes[BOARD]
+    await make(north, world, "plain/a")
+    a = await make(north, world, "plain/a", run="2")
+    b = await make(institute, world, "plain/b", A)
+    for node in (north, board):
+        await node.service.fetch_head(B, "")
+        await node.service.fetch_head(A, "")
+    await institute.stop()
+    await say(north, a)
+    await until(lambda: spoken_of(board, a) and marks_by(board, b))
+    assert marks_by(board, b) == marks_by(north, b) == [NORTH]
+    # Another word against the same version, at another time, says nothing new of what was made from it.
+    await let_pass(3)
+    again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
+    await north.service.call(lambda: verifications.verify_version(north.core, again))
+    await until(lambda: len(reports_on(north.core, a)["said"]) == 3)
+    await let_pass(3)
+    assert marks_by(north, b) == [NORTH]
 
 
-async def test_an_owner_marks_what_it_meets_late(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await make(north, world, "plain/a")
-        a = await make(north, world, "plain/a", run="2")
-        b = await make(institute, world, "plain/b", A)
-        carried = certificate_records(institute.core.holdings, b)
-        await institute.stop()
-        await say(north, a)
-        await until(lambda: spoken_of(north, a))
-        # All that follows of what was said so far is said.
-        await let_pass(3)
-        assert not north.core.unsettled
-        assert marks_by(north, b) == []
-        await north.service.call(lambda: north.core.admit(carried))
-        await until(lambda: marks_by(north, b) == [NORTH])
+async def test_an_owner_marks_what_it_meets_late(autojump_clock, world, nodes):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await make(north, world, "plain/a")
+    a = await make(north, world, "plain/a", run="2")
+    b = await make(institute, world, "plain/b", A)
+    carried = certificate_records(institute.core.holdings, b)
+    await institute.stop()
+    await say(north, a)
+    await until(lambda: spoken_of(north, a))
+    # All that follows of what was said so far is said.
+    await let_pass(3)
+    assert not north.core.unsettled
+    assert marks_by(north, b) == []
+    await north.service.call(lambda: north.core.admit(carried))
+    await until(lambda: marks_by(north, b) == [NORTH])
 
 
-async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        a = await make(north, world, "plain/a")
-        b = await make(institute, world, "plain/b", A)
-        held = institute.core.holdings
-        made: Any = held.get(b)
-        author = world[INSTITUTE].node
-        body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": a.hex()[:16]})
-        mark = author.write("observation", body, START, subject=(b,), outcome="disputed")
-        known = [r.record for i in tuple(held._execution) if (r := held.get(i)) is not None]
-        for forgotten in (frozenset({a}), frozenset[bytes]()):
-            partly = Holdings(ENGINES)
-            partly.adopt(world.genesis)
-            partly.admit([*world.common, mark, *(r for r in known if r.id not in forgotten)])
-            said = aftermath_mark(partly, author, made, START + 1)
-            assert [r.header.kind for r in said] == ([] if forgotten else ["revocation"])
+async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump_clock, world, nodes):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    a = await make(north, world, "plain/a")
+    b = await make(institute, world, "plain/b", A)
+    held = institute.core.holdings
+    made: Any = held.get(b)
+    author = world[INSTITUTE].node
+    body = Observation(salt=NO_SALT, claim="ancestor_failed", parameters={"input": a.hex()[:16]})
+    mark = author.write("observation", body, START, subject=(b,), outcome="disputed")
+    known = [r.record for i in tuple(held._execution) if (r := held.get(i)) is not None]
+    for forgotten in (frozenset({a}), frozenset[bytes]()):
+        partly = Holdings(ENGINES)
+        partly.adopt(world.genesis)
+        partly.admit([*world.common, mark, *(r for r in known if r.id not in forgotten)])
+        said = aftermath_mark(partly, author, made, START + 1)
+        assert [r.header.kind for r in said] == ([] if forgotten else ["revocation"])
 
 
 @pytest.mark.quick

@@ -39,12 +39,12 @@ from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, Organiza
 class Town:
     """Cores of all members, and a network that carries what they offer, except to and from those that are down."""
 
-    def __init__(self, members: tuple[str, ...] = FOUR) -> None:
+    def __init__(self, members: tuple[str, ...] = FOUR, down: Iterable[str] = ()) -> None:
         self.world = World(members, ballots=True)
         self.clock = ManualClock(START)
         self.stores = {name: MemoryStore() for name in members}
         self.cores = {name: self.core(name) for name in members}
-        self.down: set[str] = set()
+        self.down = set(down)
 
     def core(self, name: str) -> CoalitionCore:
         identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
@@ -90,6 +90,12 @@ class Town:
                 self.cores[name].tick()
             self.carry()
 
+    def offer(self, name: str, draft: SignedRecord, seconds: int, step: int = 5) -> None:
+        """A member offers a draft, and some seconds pass."""
+        self.cores[name].choosing.take(draft, offer=True)
+        self.carry()
+        self.pass_time(seconds, step)
+
     def numbers(self) -> dict[str, int]:
         return {name: core.holdings.epoch.number for name, core in self.cores.items()}
 
@@ -102,16 +108,11 @@ def signed_by(town: Town, *signers: str, **changes: Any) -> SignedRecord:
 
 @pytest.mark.slow
 def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
-    town = Town()
-    town.down = {BOARD}
+    town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH)
-    town.cores[NORTH].choosing.take(draft, offer=True)
-    town.carry()
-    town.pass_time(60)
+    town.offer(NORTH, draft, 60)
     assert set(town.numbers().values()) == {0}, "two of four have signed"
-    town.cores[INSTITUTE].choosing.take(add_signature(draft, key(INSTITUTE)), offer=True)
-    town.carry()
-    town.pass_time(20)
+    town.offer(INSTITUTE, add_signature(draft, key(INSTITUTE)), 20)
     assert town.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}
     town.down = set()
     town.pull(BOARD, SOUTH)
@@ -121,11 +122,8 @@ def test_a_quorum_changes_the_rules_while_one_member_is_down() -> None:
 
 def test_a_node_takes_a_chosen_epoch_from_a_coalition_file() -> None:
     """The commits are submitted before the epoch. Both may come again, and other commits for the same epoch."""
-    town = Town()
-    town.down = {BOARD}
-    town.cores[NORTH].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)
-    town.carry()
-    town.pass_time(20)
+    town = Town(down={BOARD})
+    town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 20)
     chosen, core = town.cores[NORTH].holdings.epoch, town.cores[BOARD]
     said = [submit_record(core, r.encoded()) for r in (*chosen.commits, chosen.verified.record)]
     assert [each["new"] for each in said] == [True] * 4
@@ -141,9 +139,7 @@ def test_coalitions_of_every_size_choose(size: int) -> None:
     town = Town(tuple(f"m{number:02}.example" for number in range(size)))
     names = tuple(town.cores)
     draft = signed_by(town, *names)
-    town.cores[names[0]].choosing.take(draft, offer=True)
-    town.carry()
-    town.pass_time(10)
+    town.offer(names[0], draft, 10)
     assert set(town.numbers().values()) == {1}
 
 
@@ -154,16 +150,12 @@ def test_a_member_that_is_admitted_again_votes_when_it_has_read_what_it_missed()
     board = town.cores[BOARD]
     assert board.voter.votes(START + 60)
     dismissed = signed_by(town, *others, without=(BOARD,))
-    town.cores[NORTH].choosing.take(dismissed, offer=True)
-    town.carry()
-    town.pass_time(20)
+    town.offer(NORTH, dismissed, 20)
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
     assert BOARD not in board.holdings.epoch.members
     assert board.voter.votes(START + 60), "it waits for nothing"
-    town.cores[NORTH].choosing.take(signed_by(town, *others, BOARD, after=dismissed), offer=True)
-    town.carry()
-    town.pass_time(20)
+    town.offer(NORTH, signed_by(town, *others, BOARD, after=dismissed), 20)
     # The others notice a little later that it is a member again.
     for name in others:
         town.pull(BOARD, name, only_epochs=True)
@@ -187,9 +179,7 @@ def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ba
     )
     town.cores[NORTH].choosing.take(draft, [east.certificate])
     town.down = {NORTH}
-    town.cores[SOUTH].choosing.take(draft, offer=True)
-    town.carry()
-    town.pass_time(30)
+    town.offer(SOUTH, draft, 30)
     assert town.numbers() == {NORTH: 0, SOUTH: 1, INSTITUTE: 1, BOARD: 1}
     town.down = set()
     town.pull(NORTH, SOUTH)
@@ -200,9 +190,7 @@ def test_a_newcomer_is_known_to_all_although_its_proposer_was_down_during_the_ba
 def test_a_node_that_was_upgraded_late_takes_the_epochs_that_its_earlier_release_refused() -> None:
     town, others = Town(), (NORTH, SOUTH, INSTITUTE)
     town.down = {BOARD}
-    town.cores[NORTH].choosing.take(signed_by(town, *others), offer=True)
-    town.carry()
-    town.pass_time(20)
+    town.offer(NORTH, signed_by(town, *others), 20)
     board, north = town.cores[BOARD], town.stores[NORTH]
     end = north.feed(board.coalition, 0, records_max=1, bytes_max=1).end
     # Releases before ballots remember a position under the peer's name, whatever they refused before it.
@@ -256,20 +244,16 @@ def lies(town: Town, liar: str, kind: str, epoch: bytes, ballots: Iterable[int])
 
 @pytest.mark.slow
 def test_thousands_of_commits_hide_none_from_a_node_that_starts() -> None:
-    town = Town()
-    town.down = {BOARD}
+    town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH, INSTITUTE)
-    town.cores[NORTH].choosing.take(draft, offer=True)
-    town.carry()
-    town.pass_time(20)
+    town.offer(NORTH, draft, 20)
     town.stores[NORTH].put(lies(town, BOARD, "commit", draft.id, range(2_500)))
     assert town.core(NORTH).holdings.epoch.number == 1
 
 
 @pytest.mark.slow
 def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
-    town = Town()
-    town.down = {BOARD}
+    town = Town(down={BOARD})
     draft = signed_by(town, NORTH, SOUTH, INSTITUTE)
     now = (START - town.world[NORTH].holdings.epoch.body.started) // BALLOT_S
     far = [now + 1, now + 2, *range(now + 1_000, now + 1_200), 2**60]
@@ -288,9 +272,7 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
     page = answer_peer(town.cores[NORTH], feed_request(town.cores[SOUTH], NORTH))
     assert isinstance(page, bytes)
     assert len(page) < DRAFT_BYTES_PER_MEMBER_MAX + PAGE_BYTES_MAX
-    town.cores[NORTH].choosing.take(draft, offer=True)
-    town.carry()
-    town.pass_time(25)
+    town.offer(NORTH, draft, 25)
     assert town.numbers() == {NORTH: 1, SOUTH: 1, INSTITUTE: 1, BOARD: 0}
     own = town.stores[NORTH].of_kind("prepare", member=NORTH)
     assert max(decode_body(record).ballot for record in own) <= now + 6
@@ -298,11 +280,8 @@ def test_far_ballots_and_many_drafts_of_a_liar_stop_nobody() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_was_away_for_hours_completes_the_ballot_as_soon_as_it_is_back() -> None:
-    town = Town()
-    town.down = {BOARD, INSTITUTE}
-    town.cores[NORTH].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)
-    town.carry()
-    town.pass_time(2 * 3_600, step=BALLOT_S)
+    town = Town(down={BOARD, INSTITUTE})
+    town.offer(NORTH, signed_by(town, NORTH, SOUTH, INSTITUTE), 2 * 3_600, step=BALLOT_S)
     said = len(town.stores[NORTH].of_kind("prepare"))
     assert 10 < said < 50, "they ask ever more rarely"
     town.down = {BOARD}
@@ -318,8 +297,7 @@ def said_of_itself(town: Town, name: str) -> str:
 
 def with_clocks_ahead(fast: tuple[str, ...], ahead: int) -> Town:
     """Some members have taken part in a ballot while their clocks were ahead. Then the clocks were set right."""
-    town = Town()
-    town.down = {*FOUR} - {*fast}
+    town = Town(down={*FOUR} - {*fast})
     for name in fast:
         town.cores[name].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE))
     town.clock.set_now(START + ahead)
@@ -363,8 +341,7 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
 
 
 def test_a_restored_node_speaks_when_it_has_read_all_others_or_one_is_silent_for_good() -> None:
-    town = Town()
-    town.down = {BOARD}
+    town = Town(down={BOARD})
     town.stores[SOUTH].take_for_copy(START)
     town.cores[SOUTH] = town.core(SOUTH)
     town.cores[NORTH].choosing.take(signed_by(town, NORTH, SOUTH, INSTITUTE), offer=True)

@@ -34,8 +34,6 @@ from nodes import running, until
 from stories import permit_of
 from world import ENGINES, INSTITUTE, NORTH, START, World
 
-pytestmark = pytest.mark.usefixtures("gossip")
-
 BEGINS = START + 60
 
 
@@ -131,6 +129,7 @@ def test_epoch_that_waits_travels_on(store: Store) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("gossip")
 async def test_nodes_begin_an_epoch_by_themselves_when_it_is_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -160,6 +159,10 @@ def twins(world: World) -> tuple[SignedRecord, SignedRecord]:
     return one, two
 
 
+def rivals(core: CoalitionCore, version: SignedRecord) -> list[bytes]:
+    return [rival.id for rival in core.holdings.slot_rivals(core.holdings.get(version.id))]
+
+
 def lineage(world: World) -> list[SignedRecord]:
     holdings = world[INSTITUTE].holdings
     return [r.record for i in tuple(holdings._execution) if (r := holdings.get(i)) is not None]
@@ -172,9 +175,7 @@ def test_rival_of_a_slot_is_found_after_a_restart(store: Store) -> None:
     one, two = twins(world)
     core_of(world, NORTH, store, ManualClock(START)).admit(lineage(world))
     again = core_of(world, NORTH, store, ManualClock(START + 60, started=START))
-    held = again.holdings.get(one.id)
-    assert held is not None
-    assert [rival.id for rival in again.holdings.slot_rivals(held)] == [two.id]
+    assert rivals(again, one) == [two.id]
     head = store.heads(f"{INSTITUTE}/plain/own")[0].actuation
     assert head in {one.id, two.id}
 
@@ -192,9 +193,7 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
         frame = AskFrame(ask=sent.ask.encoded(), records=tuple(r.encoded() for r in sent.attached))
         assert isinstance(answered(core, encode_frame(frame)), VoteFrame)
     again = core_of(world, NORTH, store, ManualClock(START + 60, started=START))
-    held = again.holdings.get(two.id)
-    assert held is not None
-    assert [rival.id for rival in again.holdings.slot_rivals(held)] == [one.id]
+    assert rivals(again, two) == [one.id]
 
 
 def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,9 +206,7 @@ def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch
     institute.actuate(permit_of(world, institute.intent("plain/another")))
     core = core_of(world, NORTH, store, ManualClock(START))
     core.admit(lineage(world))
-    held = core.holdings.get(one.id)
-    assert held is not None
-    assert [rival.id for rival in core.holdings.slot_rivals(held)] == [two.id]
+    assert rivals(core, one) == [two.id]
     assert len(core.holdings._slots) == 1
 
 

@@ -26,11 +26,6 @@ FAR_S = 10_000.0
 
 
 @pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
-
-
-@pytest.fixture
 def no_pull(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_module, "PULL_EVERY_S", FAR_S)
 
@@ -58,22 +53,24 @@ def tells(world: World, nodes: dict[str, RunningNode], name: str) -> bytes:
     return revocation.id
 
 
+async def news_reach_all(world: World, nodes: dict[str, RunningNode], within_s: float = 120.0) -> None:
+    revocation = tells(world, nodes, NORTH)
+    await nodes[NORTH].service.call(lambda: None)
+    await until(lambda: all(holds(node, revocation) for node in nodes.values()), within_s)
+
+
 def holds(node: RunningNode, record: bytes) -> bool:
     return node.core.holdings.peek(record) is not None
 
 
 @pytest.mark.slow
-async def test_news_reach_a_node_without_a_connection_to_their_author(
-    autojump: object, no_pull: None
-) -> None:
+async def test_news_reach_a_node_without_a_connection_to_their_author(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         await apart(nodes, NORTH, SOUTH, INSTITUTE)
-        said = tells(world, nodes, NORTH)
-        await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: all(holds(node, said) for node in nodes.values()), 5)
+        await news_reach_all(world, nodes, 5)
 
 
-async def test_news_that_no_offer_brought_are_pulled(autojump: object, no_pull: None) -> None:
+async def test_news_that_no_offer_brought_are_pulled(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
         # As `publish` does it, without the offer: of a lost one nobody hears again.
@@ -84,18 +81,16 @@ async def test_news_that_no_offer_brought_are_pulled(autojump: object, no_pull: 
 
 @pytest.mark.slow
 async def test_without_gossip_the_next_pull_brings_them(
-    autojump: object, monkeypatch: pytest.MonkeyPatch
+    autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nodes.GOSSIP", False)
     async with four() as (world, nodes):
         await apart(nodes, NORTH, SOUTH, INSTITUTE)
-        said = tells(world, nodes, NORTH)
-        await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: all(holds(node, said) for node in nodes.values()), 30)
+        await news_reach_all(world, nodes, 30)
 
 
 @pytest.mark.slow
-async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump: object, no_pull: None) -> None:
+async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         asset = "clinic-north.example/plain/a"
 
@@ -111,7 +106,7 @@ async def test_a_consumer_hears_of_a_new_version_before_it_asks(autojump: object
 
 
 @pytest.mark.slow
-async def test_who_lacks_nothing_asks_nobody(autojump: object, no_pull: None) -> None:
+async def test_who_lacks_nothing_asks_nobody(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         said = tells(world, nodes, NORTH)
         south = nodes[SOUTH]
@@ -122,7 +117,7 @@ async def test_who_lacks_nothing_asks_nobody(autojump: object, no_pull: None) ->
         assert lacking(south.core, NORTH, other).records == (sha256(b"other"),)
 
 
-async def test_a_notice_of_another_coalition_says_nothing(autojump: object) -> None:
+async def test_a_notice_of_another_coalition_says_nothing(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[SOUTH].core
         head = SlotHead("clinic-north.example/patients", 0, sha256(b"it"))
@@ -133,7 +128,7 @@ async def test_a_notice_of_another_coalition_says_nothing(autojump: object) -> N
         assert lacking(core, "stranger.example", stranger).records == ()
 
 
-async def test_a_head_is_told_of_by_its_writer_only(autojump: object) -> None:
+async def test_a_head_is_told_of_by_its_writer_only(autojump_clock) -> None:
     async with four() as (_, nodes):
         core = nodes[BOARD].core
         head = SlotHead("clinic-north.example/patients", 7, sha256(b"it"))
@@ -144,25 +139,21 @@ async def test_a_head_is_told_of_by_its_writer_only(autojump: object) -> None:
 
 @pytest.mark.mostly_slow(5)
 @pytest.mark.parametrize("data", [b"", b"\x80", b"\xc0", b"\x81\xa6notice\xa5heads", b"x" * 20_000])
-async def test_garbage_is_no_notice_and_harms_nobody(autojump: object, data: bytes) -> None:
+async def test_garbage_is_no_notice_and_harms_nobody(autojump_clock, data: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_notice(data)
     async with four() as (world, nodes):
         if len(data) <= NOTICE_BYTES_MAX:
             nodes[SOUTH].transport.gossip.publish(data)
-        said = tells(world, nodes, NORTH)
-        await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: all(holds(node, said) for node in nodes.values()))
+        await news_reach_all(world, nodes)
 
 
 @pytest.mark.slow
-async def test_names_that_nobody_has_cost_one_request(autojump: object, no_pull: None) -> None:
+async def test_names_that_nobody_has_cost_one_request(autojump_clock, no_pull: None) -> None:
     async with four() as (world, nodes):
         invented = tuple(sha256(bytes([i])) for i in range(NOTICE_RECORDS_MAX))
         nodes[SOUTH].transport.gossip.publish(encode_notice(Notice(nodes[SOUTH].core.coalition, invented)))
-        said = tells(world, nodes, NORTH)
-        await nodes[NORTH].service.call(lambda: None)
-        await until(lambda: all(holds(node, said) for node in nodes.values()), 20)
+        await news_reach_all(world, nodes, 20)
 
 
 def test_what_waits_is_told_in_the_order_in_which_it_came() -> None:
@@ -206,7 +197,7 @@ def test_what_waits_is_bounded() -> None:
 
 
 @pytest.mark.slow
-async def test_nobody_tells_faster_than_the_pace(autojump: object, no_pull: None) -> None:
+async def test_nobody_tells_faster_than_the_pace(autojump_clock, no_pull: None) -> None:
     async with four() as (_, nodes):
         times: list[float] = []
         real = nodes[NORTH].transport.gossip.publish

@@ -21,6 +21,18 @@ from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 pytestmark = pytest.mark.slow_file
 
 
+@pytest.fixture
+def world():
+    return World()
+
+
+@pytest.fixture
+async def nodes(world):
+    async with running(world) as nodes:
+        await until(lambda: connected(nodes))
+        yield nodes
+
+
 async def submit(
     node: RunningNode, world: World, output: str = "plain/a", *more: str, together: bool = False
 ) -> bytes:
@@ -45,96 +57,76 @@ async def again(node: RunningNode, nodes: dict[str, RunningNode], nursery: trio.
     return back
 
 
-async def test_what_is_made_together_waits_together_after_a_restart(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: connected(nodes))
-        intent = await submit(nodes[NORTH], world, "plain/a", "pooled", together=True)
-        await until(lambda: standing(nodes[NORTH], intent) == "deferred")
-        north = await again(nodes[NORTH], nodes, nursery)
-        tracked = north.core.requester.tracked(intent)
-        assert tracked is not None
-        before = tracked.asks
-        await until(lambda: tracked.asks > before and tracked.standing != "asking")
-        assert tracked.standing == "deferred"
-        nursery.cancel_scope.cancel()
+async def test_what_is_made_together_waits_together_after_a_restart(autojump_clock, world, nodes, nursery):
+    intent = await submit(nodes[NORTH], world, "plain/a", "pooled", together=True)
+    await until(lambda: standing(nodes[NORTH], intent) == "deferred")
+    north = await again(nodes[NORTH], nodes, nursery)
+    tracked = north.core.requester.tracked(intent)
+    assert tracked is not None
+    before = tracked.asks
+    await until(lambda: tracked.asks > before and tracked.standing != "asking")
+    assert tracked.standing == "deferred"
 
 
 def connected(nodes: dict[str, RunningNode]) -> bool:
     return all(len(node.service.connected()) == len(nodes) - 1 for node in nodes.values())
 
 
-async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock: trio.testing.MockClock) -> None:
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: connected(nodes))
-        for name in (SOUTH, BOARD):
-            await nodes[name].stop()
-        intent = await submit(nodes[NORTH], world)
-        await until(lambda: standing(nodes[NORTH], intent) == "held")
-        (row,) = waiting(nodes[NORTH].core)
-        assert row["goes_on_by_itself"]
-        assert {name for name, vote in row["votes"].items() if vote == "silent"} == {SOUTH, BOARD}
-        tracked = nodes[NORTH].core.requester.tracked(intent)
-        assert tracked is not None
-        await until(lambda: tracked.asks == 3 and tracked.standing == "held")
-        asks = tracked.asks
-        north = await again(nodes[NORTH], nodes, nursery)
-        await until(lambda: standing(north, intent) == "held")
-        await until(lambda: north.core.requester.tracked(intent).asks == asks + 1)
-        assert [each["intent"] for each in waiting(north.core)] == [intent.hex()]
-        back = await again(nodes[SOUTH], nodes, nursery)
-        await until(lambda: back.core.voter.votes(back.core.clock.now()))
-        await until(lambda: standing(north, intent) == "permitted")
-        nursery.cancel_scope.cancel()
+async def test_a_held_intent_survives_a_restart_under_its_id(autojump_clock, world, nodes, nursery):
+    for name in (SOUTH, BOARD):
+        await nodes[name].stop()
+    intent = await submit(nodes[NORTH], world)
+    await until(lambda: standing(nodes[NORTH], intent) == "held")
+    (row,) = waiting(nodes[NORTH].core)
+    assert row["goes_on_by_itself"]
+    assert {name for name, vote in row["votes"].items() if vote == "silent"} == {SOUTH, BOARD}
+    tracked = nodes[NORTH].core.requester.tracked(intent)
+    assert tracked is not None
+    await until(lambda: tracked.asks == 3 and tracked.standing == "held")
+    asks = tracked.asks
+    north = await again(nodes[NORTH], nodes, nursery)
+    await until(lambda: standing(north, intent) == "held")
+    await until(lambda: north.core.requester.tracked(intent).asks == asks + 1)
+    assert [each["intent"] for each in waiting(north.core)] == [intent.hex()]
+    back = await again(nodes[SOUTH], nodes, nursery)
+    await until(lambda: back.core.voter.votes(back.core.clock.now()))
+    await until(lambda: standing(north, intent) == "permitted")
 
 
-async def test_what_others_say_of_an_intent_hides_nothing_of_it(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_what_others_say_of_an_intent_hides_nothing_of_it(autojump_clock, world, nodes, nursery):
     """After a restart it goes on with the evidence that it had, whatever a partner's agent publishes about it."""
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: connected(nodes))
-        for name in (SOUTH, BOARD):
-            await nodes[name].stop()
-        north = nodes[NORTH]
-        intent = await submit(north, world)
-        await until(lambda: standing(north, intent) == "held")
-        tracked = north.core.requester.tracked(intent)
-        assert tracked is not None
-        await until(lambda: tracked.asks == 3 and tracked.standing == "held")
-        noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
-        author, at = world[INSTITUTE].node, north.core.clock.now()
-        north.core.store.put(
-            [author.write("observation", each, at, subject=(intent,), outcome="observed") for each in noise]
-        )
-        north = await again(north, nodes, nursery)
-        taken = north.core.requester.tracked(intent)
-        assert taken is not None
-        assert taken.asks >= 3
-        for name in (SOUTH, BOARD):
-            await again(nodes[name], nodes, nursery)
-        await until(lambda: standing(north, intent) == "permitted")
-        nursery.cancel_scope.cancel()
+    for name in (SOUTH, BOARD):
+        await nodes[name].stop()
+    north = nodes[NORTH]
+    intent = await submit(north, world)
+    await until(lambda: standing(north, intent) == "held")
+    tracked = north.core.requester.tracked(intent)
+    assert tracked is not None
+    await until(lambda: tracked.asks == 3 and tracked.standing == "held")
+    noise = (Observation(salt=NO_SALT, claim=f"noise_{number}") for number in range(3 * QUERY_ROWS_MAX))
+    author, at = world[INSTITUTE].node, north.core.clock.now()
+    north.core.store.put(
+        [author.write("observation", each, at, subject=(intent,), outcome="observed") for each in noise]
+    )
+    north = await again(north, nodes, nursery)
+    taken = north.core.requester.tracked(intent)
+    assert taken is not None
+    assert taken.asks >= 3
+    for name in (SOUTH, BOARD):
+        await again(nodes[name], nodes, nursery)
+    await until(lambda: standing(north, intent) == "permitted")
 
 
-async def test_what_has_waited_longest_is_listed_first(autojump_clock: trio.testing.MockClock) -> None:
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: connected(nodes))
-        for name in (SOUTH, BOARD):
-            await nodes[name].stop()
-        asked: list[bytes] = []
-        for output in ("plain/a", "plain/b", "plain/c"):
-            asked.append(await submit(nodes[NORTH], world, output))
-            await until(lambda: standing(nodes[NORTH], asked[-1]) == "held")
-        rows = waiting(nodes[NORTH].core)
-        assert len({row["at"] for row in rows}) == len(rows)
-        assert [row["intent"] for row in rows] == [each.hex() for each in asked]
-        nursery.cancel_scope.cancel()
+async def test_what_has_waited_longest_is_listed_first(autojump_clock, world, nodes):
+    for name in (SOUTH, BOARD):
+        await nodes[name].stop()
+    asked: list[bytes] = []
+    for output in ("plain/a", "plain/b", "plain/c"):
+        asked.append(await submit(nodes[NORTH], world, output))
+        await until(lambda: standing(nodes[NORTH], asked[-1]) == "held")
+    rows = waiting(nodes[NORTH].core)
+    assert len({row["at"] for row in rows}) == len(rows)
+    assert [row["intent"] for row in rows] == [each.hex() for each in asked]
 
 
 @pytest.mark.quick
@@ -162,47 +154,43 @@ async def test_an_expired_intent_is_said_to_be_so_after_a_restart(
 
 @pytest.mark.parametrize("lie", ["ask", "permit"])
 async def test_what_others_say_of_an_intent_says_not_where_it_stood(
-    autojump_clock: trio.testing.MockClock, lie: str
-) -> None:
+    autojump_clock, lie, world, nodes, nursery
+):
     """A member writes an ask, or a permit, of a far t for another's intent. After a restart that holds up nothing."""
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: connected(nodes))
-        down = (SOUTH, BOARD) if lie == "ask" else ()
-        for name in down:
-            await nodes[name].stop()
-        intent = await submit(nodes[NORTH], world)
-        await until(lambda: standing(nodes[NORTH], intent) == ("held" if down else "permitted"))
-        north = nodes[NORTH]
-        tracked = north.core.requester.tracked(intent)
-        assert tracked is not None
-        assert tracked.ask is not None
-        liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
-        ask = Ask(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
-        said = liar.write("ask", ask, far, subject=(intent,))
-        records = [said]
-        if tracked.permit is not None:
-            body: Permit = tracked.permit.body
-            forged = Permit(
-                salt=NO_SALT,
-                intent=intent,
-                ask=said.id,
-                t=far,
-                scope=body.scope,
-                epoch=body.epoch,
-                claims=body.claims,
-                votes=body.votes,
-                expires=far + 600,
-            )
-            records.append(liar.write("permit", forged, far, subject=(intent,)))
-        await north.service.call(lambda: north.core.admit(records))
-        north = await again(north, nodes, nursery)
-        if tracked.permit is not None:
-            taken = north.core.requester.tracked(intent)
-            assert taken is not None
-            assert taken.permit is not None
-            assert taken.permit.id == tracked.permit.id
-        for name in down:
-            await again(nodes[name], nodes, nursery)
-        await until(lambda: standing(north, intent) == "permitted")
-        nursery.cancel_scope.cancel()
+    down = (SOUTH, BOARD) if lie == "ask" else ()
+    for name in down:
+        await nodes[name].stop()
+    intent = await submit(nodes[NORTH], world)
+    await until(lambda: standing(nodes[NORTH], intent) == ("held" if down else "permitted"))
+    north = nodes[NORTH]
+    tracked = north.core.requester.tracked(intent)
+    assert tracked is not None
+    assert tracked.ask is not None
+    liar, far = world[INSTITUTE].node, north.core.clock.now() + 10_000_000
+    ask = Ask(NO_SALT, intent, far, (ScopeEpoch(world.genesis.id, world.genesis.id),), ())
+    said = liar.write("ask", ask, far, subject=(intent,))
+    records = [said]
+    if tracked.permit is not None:
+        body: Permit = tracked.permit.body
+        forged = Permit(
+            salt=NO_SALT,
+            intent=intent,
+            ask=said.id,
+            t=far,
+            scope=body.scope,
+            epoch=body.epoch,
+            claims=body.claims,
+            votes=body.votes,
+            expires=far + 600,
+        )
+        records.append(liar.write("permit", forged, far, subject=(intent,)))
+    await north.service.call(lambda: north.core.admit(records))
+    north = await again(north, nodes, nursery)
+    if tracked.permit is not None:
+        taken = north.core.requester.tracked(intent)
+        assert taken is not None
+        assert taken.permit is not None
+        assert taken.permit.id == tracked.permit.id
+    for name in down:
+        await again(nodes[name], nodes, nursery)
+    await until(lambda: standing(north, intent) == "permitted")

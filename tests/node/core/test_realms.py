@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 from comity.node.client.forms import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
@@ -25,11 +24,6 @@ from wrong_versions import A, say, state
 
 PREVIEW = "preview/pr-12"
 PREVIEWS = "automation/pr-12"
-
-
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
 
 
 def world_with_previews(*members: str) -> World:
@@ -58,7 +52,7 @@ def slot(node: RunningNode, made: bytes) -> tuple[int, bytes | None]:
 
 
 @pytest.mark.slow
-async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
+async def test_production_goes_on_beside_a_preview(autojump_clock) -> None:
     world = world_with_previews(NORTH)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -87,7 +81,7 @@ async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
 
 
 @pytest.mark.slow
-async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump: object) -> None:
+async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump_clock) -> None:
     """Its data are deleted, and a later preview of the same name begins with production's."""
     world = world_with_previews(NORTH)
     async with running(world) as nodes:
@@ -99,7 +93,7 @@ async def test_a_preview_that_has_ended_leaves_nothing_to_read(autojump: object)
         assert (newest(north, A, PREVIEW), newest(north, A)) == (first, first)
 
 
-async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> None:
+async def test_a_check_in_a_preview_is_told_to_look_there(autojump_clock) -> None:
     world = world_with_previews(NORTH)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -121,7 +115,7 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> N
 
 
 @pytest.mark.slow
-async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump: object) -> None:
+async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump_clock) -> None:
     world = world_with_previews(NORTH, INSTITUTE)
     async with running(world) as nodes:
         north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
@@ -164,7 +158,7 @@ def test_whoever_has_only_previews_works_in_them() -> None:
     assert automation_credentials.is_apart(core, "preview/isolated")
 
 
-async def test_a_store_of_before_gives_production_its_version_back(autojump: object, tmp_path: Path) -> None:
+async def test_a_store_of_before_gives_production_its_version_back(autojump_clock, tmp_path: Path) -> None:
     """A preview had taken its place there."""
     world, path = world_with_previews(NORTH), tmp_path / "home" / "store.db"
     async with running(world) as nodes:

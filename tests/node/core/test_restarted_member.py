@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from comity.attestation.machines.requester import HURRIES_MAX
-from comity.node.client.forms import StepForm
+from comity.node.client.forms import ActuationForm, StartForm, StepForm
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import actuations, starts
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
@@ -19,6 +19,18 @@ from world import BOARD, INSTITUTE, NORTH, SOUTH, World
 pytestmark = pytest.mark.usefixtures("gossip")
 
 
+@pytest.fixture
+def world():
+    return World()
+
+
+@pytest.fixture
+async def nodes(world):
+    async with running(world) as nodes:
+        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
+        yield nodes
+
+
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
     answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults(world, node.name)))
     return bytes.fromhex(answer.intent)
@@ -29,24 +41,20 @@ def standing(node: RunningNode, intent: bytes) -> str:
     return tracked.standing if tracked is not None else ""
 
 
-async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock, world, nodes, nursery):
     """Two of four come back at once: both say that they are starting, and are asked again when they vote."""
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        for name in (SOUTH, BOARD):
-            await nodes[name].stop()
-        north = nodes[NORTH]
-        intent = await submit(north, world, step("plain/a"))
-        await until(lambda: standing(north, intent) == "held")
-        for name in (SOUTH, BOARD):
-            again = nodes[name].reborn()
-            again.transport.set_peers([node.peer for node in nodes.values() if node.name != name])
-            await nursery.start(again.run)
-        began = trio.current_time()
-        await until(lambda: standing(north, intent) == "permitted")
-        assert trio.current_time() - began < START_MARGIN_S + ASK_BACKOFF_S_MIN
-        nursery.cancel_scope.cancel()
+    for name in (SOUTH, BOARD):
+        await nodes[name].stop()
+    north = nodes[NORTH]
+    intent = await submit(north, world, step("plain/a"))
+    await until(lambda: standing(north, intent) == "held")
+    for name in (SOUTH, BOARD):
+        again = nodes[name].reborn()
+        again.transport.set_peers([node.peer for node in nodes.values() if node.name != name])
+        await nursery.start(again.run)
+    began = trio.current_time()
+    await until(lambda: standing(north, intent) == "permitted")
+    assert trio.current_time() - began < START_MARGIN_S + ASK_BACKOFF_S_MIN
 
 
 @pytest.mark.slow
@@ -75,83 +83,60 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
 
 
 @pytest.mark.parametrize("kept", [True, False])
-async def test_heads_are_raised_whichever_way_an_actuation_comes(
-    autojump_clock: trio.testing.MockClock, *, kept: bool
-) -> None:
+async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock, world, nodes, kept):
     """Also one that came attached to an ask, and was therefore held before its writer was asked for its head."""
-    world = World()
-    async with running(world) as nodes:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        from comity.node.client.forms import ActuationForm, StartForm
-
-        north, south = nodes[NORTH], nodes[SOUTH]
-        intent = await submit(north, world, step("plain/a"))
-        await until(lambda: standing(north, intent) == "permitted")
-        started = await north.service.call(
-            lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a"))
-        )
-        made = ActuationForm(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
-        await north.service.call(lambda: actuations.actuate(north.core, made))
-        if kept:
-            # North's next step rests on it, so South sees it with the ask.
-            after = await submit(north, world, step("plain/b", "plain/a"))
-            await until(lambda: standing(north, after) == "permitted")
-        assert isinstance(south.store, MemoryStore)
-        await south.service.fetch_head(f"{NORTH}/plain/a", "")
-        (head,) = south.store.heads(f"{NORTH}/plain/a")
-        assert south.core.holdings.get(head.actuation) is not None
+    north, south = nodes[NORTH], nodes[SOUTH]
+    intent = await submit(north, world, step("plain/a"))
+    await until(lambda: standing(north, intent) == "permitted")
+    started = await north.service.call(lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a")))
+    made = ActuationForm(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
+    await north.service.call(lambda: actuations.actuate(north.core, made))
+    if kept:
+        # North's next step rests on it, so South sees it with the ask.
+        after = await submit(north, world, step("plain/b", "plain/a"))
+        await until(lambda: standing(north, after) == "permitted")
+    assert isinstance(south.store, MemoryStore)
+    await south.service.fetch_head(f"{NORTH}/plain/a", "")
+    (head,) = south.store.heads(f"{NORTH}/plain/a")
+    assert south.core.holdings.get(head.actuation) is not None
 
 
-async def test_the_first_vote_after_return_knows_what_was_missed(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_the_first_vote_after_return_knows_what_was_missed(autojump_clock, world, nodes, nursery):
     """A credential is revoked while a member is down. Its first vote names the revocation."""
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        await nodes[SOUTH].stop()
-        revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
-        board = nodes[BOARD]
-        await board.service.call(lambda: board.core.publish([revocation]))
-        await until(
-            lambda: all(revocation.id in nodes[name].core.holdings.state for name in (BOARD, INSTITUTE))
-        )
-        # Without this one there is no quorum but with who comes back.
-        await nodes[INSTITUTE].stop()
-        again = nodes[SOUTH].reborn()
-        assert revocation.id not in again.core.holdings.state
-        again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
-        await nursery.start(again.run)
-        north = nodes[NORTH]
-        intent = await submit(north, world, step("plain/a"))
-        await until(lambda: standing(north, intent) == "refused")
-        votes = [r for r in again.store.of_kind("vote") if r.header.member == SOUTH]
-        first = again.core.holdings.get(min(votes, key=lambda r: r.header.at).id)
-        assert first is not None
-        assert first.body.adverse == (revocation.id,)
-        nursery.cancel_scope.cancel()
+    await nodes[SOUTH].stop()
+    revocation = world[NORTH].revoke(world[NORTH].credentials["automation/main"][1].id)
+    board = nodes[BOARD]
+    await board.service.call(lambda: board.core.publish([revocation]))
+    await until(lambda: all(revocation.id in nodes[name].core.holdings.state for name in (BOARD, INSTITUTE)))
+    # Without this one there is no quorum but with who comes back.
+    await nodes[INSTITUTE].stop()
+    again = nodes[SOUTH].reborn()
+    assert revocation.id not in again.core.holdings.state
+    again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
+    await nursery.start(again.run)
+    north = nodes[NORTH]
+    intent = await submit(north, world, step("plain/a"))
+    await until(lambda: standing(north, intent) == "refused")
+    votes = [r for r in again.store.of_kind("vote") if r.header.member == SOUTH]
+    first = again.core.holdings.get(min(votes, key=lambda r: r.header.at).id)
+    assert first is not None
+    assert first.body.adverse == (revocation.id,)
 
 
-async def test_who_reaches_the_requester_alone_votes_on_nothing(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_who_reaches_the_requester_alone_votes_on_nothing(autojump_clock, world, nodes, nursery):
     """A requester that shows somebody who comes back nothing but its own records gets no vote from it."""
-    world = World()
-    async with running(world) as nodes, trio.open_nursery() as nursery:
-        await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        await nodes[SOUTH].stop()
-        await nodes[BOARD].stop()
-        again = nodes[SOUTH].reborn()
-        north = nodes[NORTH]
-        again.transport.set_peers([north.peer])
-        await nursery.start(again.run)
-        intent = await submit(north, world, step("plain/a"))
-        with trio.move_on_after(120):
-            await trio.sleep_forever()
-        assert standing(north, intent) == "held"
-        assert not again.core.voter.votes(again.core.clock.now())
-        assert north.core.requester.tracked(intent).declined[SOUTH] == "starting"
-        again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
-        await until(lambda: standing(north, intent) == "permitted", within_s=1_200)
-        assert again.core.voter.votes(again.core.clock.now())
-        nursery.cancel_scope.cancel()
+    await nodes[SOUTH].stop()
+    await nodes[BOARD].stop()
+    again = nodes[SOUTH].reborn()
+    north = nodes[NORTH]
+    again.transport.set_peers([north.peer])
+    await nursery.start(again.run)
+    intent = await submit(north, world, step("plain/a"))
+    with trio.move_on_after(120):
+        await trio.sleep_forever()
+    assert standing(north, intent) == "held"
+    assert not again.core.voter.votes(again.core.clock.now())
+    assert north.core.requester.tracked(intent).declined[SOUTH] == "starting"
+    again.transport.set_peers([node.peer for node in nodes.values() if node.name != SOUTH])
+    await until(lambda: standing(north, intent) == "permitted", within_s=1_200)
+    assert again.core.voter.votes(again.core.clock.now())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -29,16 +27,15 @@ pytestmark = pytest.mark.usefixtures("gossip")
 
 
 @pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
+def world():
+    return World()
 
 
-@asynccontextmanager
-async def four(**options: object) -> AsyncGenerator[tuple[World, dict[str, RunningNode]]]:
-    world = World()
-    async with running(world, **options) as nodes:
+@pytest.fixture
+async def nodes(world):
+    async with running(world) as nodes:
         await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
-        yield world, nodes
+        yield nodes
 
 
 def automation(world: World, name: str) -> SignedRecord:
@@ -66,81 +63,75 @@ def effective(node: RunningNode, record: SignedRecord) -> bool:
 
 
 @pytest.mark.slow
-async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autojump: object) -> None:
-    async with four() as (world, nodes):
-        await nodes[BOARD].stop()
-        await nodes[SOUTH].stop()
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        await publish(nodes[NORTH], revocation)
-        await until(
-            lambda: (
-                len(acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
-            )
-        )
-        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
-        assert (reach.acknowledged, reach.missing) == ((NORTH, INSTITUTE), (SOUTH, BOARD))
-        assert (reach.quorum, reach.effective) == (3, False)
-        # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
-        async with trio.open_nursery() as nursery:
-            back = nodes[SOUTH].reborn()
-            back.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
-            await nursery.start(back.run)
-            await until(lambda: effective(nodes[NORTH], revocation))
-            nursery.cancel_scope.cancel()
-        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
-        assert reach.missing == (BOARD,)
+async def test_a_revocation_is_effective_when_a_quorum_has_acknowledged_it(autojump_clock, world, nodes):
+    await nodes[BOARD].stop()
+    await nodes[SOUTH].stop()
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    await publish(nodes[NORTH], revocation)
+    await until(
+        lambda: len(acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).acknowledged) == 2
+    )
+    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    assert (reach.acknowledged, reach.missing) == ((NORTH, INSTITUTE), (SOUTH, BOARD))
+    assert (reach.quorum, reach.effective) == (3, False)
+    # Two of four is no quorum: with the others' votes and a liar's it could still be relied on.
+    async with trio.open_nursery() as nursery:
+        back = nodes[SOUTH].reborn()
+        back.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
+        await nursery.start(back.run)
+        await until(lambda: effective(nodes[NORTH], revocation))
+        nursery.cancel_scope.cancel()
+    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    assert reach.missing == (BOARD,)
 
 
 @pytest.mark.slow
-async def test_what_is_effective_gains_no_permit_any_more(autojump: object) -> None:
-    async with four() as (world, nodes):
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        # The requester itself has not heard of it; a quorum has.
-        await publish(nodes[BOARD], revocation)
-        await until(lambda: effective(nodes[BOARD], revocation))
-        answer = await submit(nodes[NORTH], world, step("plain/a"))
-        assert answer.outcome == "refuse"
+async def test_what_is_effective_gains_no_permit_any_more(autojump_clock, world, nodes):
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    # The requester itself has not heard of it; a quorum has.
+    await publish(nodes[BOARD], revocation)
+    await until(lambda: effective(nodes[BOARD], revocation))
+    answer = await submit(nodes[NORTH], world, step("plain/a"))
+    assert answer.outcome == "refuse"
 
 
 @pytest.mark.slow
-async def test_each_node_acknowledges_once_also_after_a_restart(autojump: object) -> None:
-    async with four() as (world, nodes):
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        await publish(nodes[NORTH], revocation)
-        await until(lambda: all(effective(node, revocation) for node in nodes.values()))
-        await until(lambda: all(len(said(node)) == 4 for node in nodes.values()))
-        await nodes[SOUTH].stop()
-        # In the same second it would write the same record.
-        with trio.move_on_after(5):
-            await trio.sleep_forever()
-        async with trio.open_nursery() as nursery:
-            again = nodes[SOUTH].reborn()
-            again.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
-            await nursery.start(again.run)
-            await until(lambda: again.core.voter.votes(again.core.clock.now()))
-            await again.service.call(lambda: None)
-            assert len(said(again)) == 4
-            nursery.cancel_scope.cancel()
+async def test_each_node_acknowledges_once_also_after_a_restart(autojump_clock, world, nodes):
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    await publish(nodes[NORTH], revocation)
+    await until(lambda: all(effective(node, revocation) for node in nodes.values()))
+    await until(lambda: all(len(said(node)) == 4 for node in nodes.values()))
+    await nodes[SOUTH].stop()
+    # In the same second it would write the same record.
+    with trio.move_on_after(5):
+        await trio.sleep_forever()
+    async with trio.open_nursery() as nursery:
+        again = nodes[SOUTH].reborn()
+        again.transport.set_peers([n.peer for n in nodes.values() if n.name != SOUTH])
+        await nursery.start(again.run)
+        await until(lambda: again.core.voter.votes(again.core.clock.now()))
+        await again.service.call(lambda: None)
+        assert len(said(again)) == 4
+        nursery.cancel_scope.cancel()
 
 
 def said(node: RunningNode) -> list[object]:
     return list(node.core.holdings.state.of_kind("acknowledgement"))
 
 
-async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump: object) -> None:
-    async with four() as (world, nodes):
-        foreign = world[SOUTH].revoke(automation(world, NORTH).id)
-        nothing = world[SOUTH].revoke(b"\x07" * 32)
-        for record in (foreign, nothing):
-            await publish(nodes[SOUTH], record)
-        await until(lambda: all(row(node, nothing) for node in nodes.values()))
-        for node in nodes.values():
-            await node.service.call(lambda: None)
-            assert said(node) == []
-        shown = row(nodes[NORTH], foreign)
-        assert shown["takes_back"][0]["counts"] is False
-        # And the credential is not shown as revoked.
-        assert revocations.state_of(nodes[NORTH].core, held(nodes[NORTH], automation(world, NORTH))) == ""
+async def test_what_its_author_may_not_take_back_is_not_acknowledged(autojump_clock, world, nodes):
+    foreign = world[SOUTH].revoke(automation(world, NORTH).id)
+    nothing = world[SOUTH].revoke(b"\x07" * 32)
+    for record in (foreign, nothing):
+        await publish(nodes[SOUTH], record)
+    await until(lambda: all(row(node, nothing) for node in nodes.values()))
+    for node in nodes.values():
+        await node.service.call(lambda: None)
+        assert said(node) == []
+    shown = row(nodes[NORTH], foreign)
+    assert shown["takes_back"][0]["counts"] is False
+    # And the credential is not shown as revoked.
+    assert revocations.state_of(nodes[NORTH].core, held(nodes[NORTH], automation(world, NORTH))) == ""
 
 
 def held(node: RunningNode, record: SignedRecord) -> VerifiedRecord[Any]:
@@ -149,9 +140,7 @@ def held(node: RunningNode, record: SignedRecord) -> VerifiedRecord[Any]:
     return found
 
 
-async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged_then(
-    autojump: object,
-) -> None:
+async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged_then(autojump_clock) -> None:
     world = World()
     credential = world[NORTH].credential("agent/late", kind="agent")
     revocation = world[NORTH].revoke(credential.id)
@@ -165,22 +154,21 @@ async def test_a_revocation_that_comes_before_what_it_takes_back_is_acknowledged
     assert acknowledge(holdings, author, START) == ()
 
 
-async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump: object) -> None:
-    async with four() as (world, nodes):
-        north = world[NORTH]
-        north.credential("operator/lead", delegations=2)
-        agent = north.credential("agent/a1", kind="agent", under="operator/lead", delegations=0)
-        for record in (north.credentials["operator/lead"][1], agent):
-            await publish(nodes[NORTH], record)
-        revocation = north.revoke(agent.id, by=north.credentials["operator/lead"][0])
-        await publish(nodes[NORTH], revocation)
-        await until(lambda: effective(nodes[SOUTH], revocation))
-        shown = row(nodes[SOUTH], revocation)
-        assert shown["takes_back"][0]["counts"] is True
-        assert revocations.state_of(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
+async def test_a_delegators_revocation_is_acknowledged_and_shown(autojump_clock, world, nodes):
+    north = world[NORTH]
+    north.credential("operator/lead", delegations=2)
+    agent = north.credential("agent/a1", kind="agent", under="operator/lead", delegations=0)
+    for record in (north.credentials["operator/lead"][1], agent):
+        await publish(nodes[NORTH], record)
+    revocation = north.revoke(agent.id, by=north.credentials["operator/lead"][0])
+    await publish(nodes[NORTH], revocation)
+    await until(lambda: effective(nodes[SOUTH], revocation))
+    shown = row(nodes[SOUTH], revocation)
+    assert shown["takes_back"][0]["counts"] is True
+    assert revocations.state_of(nodes[SOUTH].core, held(nodes[SOUTH], agent)) == "revoked"
 
 
-async def test_many_are_acknowledged_together(autojump: object) -> None:
+async def test_many_are_acknowledged_together(autojump_clock) -> None:
     world = World()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     count = SUBJECTS_MAX + 3
@@ -212,7 +200,7 @@ async def test_what_is_waited_for_is_bounded_for_each_member(monkeypatch: pytest
     assert said.header.subject == (revocation.id,)
 
 
-async def test_no_more_is_acknowledged_than_is_looked_at(autojump: object) -> None:
+async def test_no_more_is_acknowledged_than_is_looked_at(autojump_clock) -> None:
     world = World()
     holdings, author = world[SOUTH].holdings, world[SOUTH].node
     credential = automation(world, NORTH).id
@@ -224,60 +212,55 @@ async def test_no_more_is_acknowledged_than_is_looked_at(autojump: object) -> No
 
 
 @pytest.mark.slow
-async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump: object) -> None:
-    async with four() as (world, nodes):
-        second = world[SOUTH].certify("n2")
-        await publish(nodes[SOUTH], second)
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        await publish(nodes[NORTH], revocation)
-        await until(lambda: effective(nodes[NORTH], revocation))
-        reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
-        # The second node may vote, and has said nothing.
-        assert reach.missing == (SOUTH,)
-        author = world[SOUTH].node_author("n2", second)
-        body = Acknowledgement(salt=NO_SALT)
-        await publish(nodes[SOUTH], author.write("acknowledgement", body, START, subject=(revocation.id,)))
-        await until(
-            lambda: acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).missing == ()
-        )
+async def test_a_member_has_acknowledged_when_each_of_its_nodes_has(autojump_clock, world, nodes):
+    second = world[SOUTH].certify("n2")
+    await publish(nodes[SOUTH], second)
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    await publish(nodes[NORTH], revocation)
+    await until(lambda: effective(nodes[NORTH], revocation))
+    reach = acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START)
+    # The second node may vote, and has said nothing.
+    assert reach.missing == (SOUTH,)
+    author = world[SOUTH].node_author("n2", second)
+    body = Acknowledgement(salt=NO_SALT)
+    await publish(nodes[SOUTH], author.write("acknowledgement", body, START, subject=(revocation.id,)))
+    await until(lambda: acknowledging_members(nodes[NORTH].core.holdings, revocation.id, START).missing == ())
 
 
-async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump: object) -> None:
-    async with four() as (world, nodes):
-        north = nodes[NORTH]
-        answer = await submit(north, world, step("plain/a"))
-        await make(north, answer, b"made")
-        target = record_lookup.target_of(north.core, "plain/a", None)
-        (made,) = ancestry.lineage(north.core, target)["actuations"]
-        assert made["marks"] == []
-        foreign = world[SOUTH].revoke(automation(world, NORTH).id)
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        await publish(north, foreign)
-        await publish(north, revocation)
-        (made,) = ancestry.lineage(north.core, target)["actuations"]
-        # It stands, and says since what; a stranger to the credential marks nothing.
-        assert [mark["record"] for mark in made["marks"]] == [revocation.id.hex()]
-        assert made["marks"][0]["of"] == automation(world, NORTH).id.hex()
+async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autojump_clock, world, nodes):
+    north = nodes[NORTH]
+    answer = await submit(north, world, step("plain/a"))
+    await make(north, answer, b"made")
+    target = record_lookup.target_of(north.core, "plain/a", None)
+    (made,) = ancestry.lineage(north.core, target)["actuations"]
+    assert made["marks"] == []
+    foreign = world[SOUTH].revoke(automation(world, NORTH).id)
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    await publish(north, foreign)
+    await publish(north, revocation)
+    (made,) = ancestry.lineage(north.core, target)["actuations"]
+    # It stands, and says since what; a stranger to the credential marks nothing.
+    assert [mark["record"] for mark in made["marks"]] == [revocation.id.hex()]
+    assert made["marks"][0]["of"] == automation(world, NORTH).id.hex()
 
 
 @pytest.mark.slow
-async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(autojump: object) -> None:
-    async with four() as (world, nodes):
-        north, institute = nodes[NORTH], nodes[INSTITUTE]
-        await publish(north, world[NORTH].owner_policy(plain=("standing", START + YEAR)))
-        await make(north, await submit(north, world, step("plain/a")), b"made")
-        form = step("plain/b", f"{NORTH}/plain/a")
-        answer = await submit(institute, world, form)
-        assert answer.outcome == "execute"
-        revocation = world[NORTH].revoke(automation(world, NORTH).id)
-        await publish(north, revocation)
-        await until(lambda: row(institute, revocation) is not None)
-        with pytest.raises(Refused, match="speaks against it") as refused:
-            await make(institute, answer, b"used")
-        assert refused.value.code == "adverse_held"
-        # It stands all the same: with the mark named, it is permitted again, in a round of a later second.
-        with trio.move_on_after(2):
-            await trio.sleep_forever()
-        again = await submit(institute, world, form)
-        assert (again.outcome, again.intent) == ("execute", answer.intent)
-        await make(institute, again, b"used")
+async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(autojump_clock, world, nodes):
+    north, institute = nodes[NORTH], nodes[INSTITUTE]
+    await publish(north, world[NORTH].owner_policy(plain=("standing", START + YEAR)))
+    await make(north, await submit(north, world, step("plain/a")), b"made")
+    form = step("plain/b", f"{NORTH}/plain/a")
+    answer = await submit(institute, world, form)
+    assert answer.outcome == "execute"
+    revocation = world[NORTH].revoke(automation(world, NORTH).id)
+    await publish(north, revocation)
+    await until(lambda: row(institute, revocation) is not None)
+    with pytest.raises(Refused, match="speaks against it") as refused:
+        await make(institute, answer, b"used")
+    assert refused.value.code == "adverse_held"
+    # It stands all the same: with the mark named, it is permitted again, in a round of a later second.
+    with trio.move_on_after(2):
+        await trio.sleep_forever()
+    again = await submit(institute, world, form)
+    assert (again.outcome, again.intent) == ("execute", answer.intent)
+    await make(institute, again, b"used")

@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import trio
 
-from comity.node.client.forms import CheckForm, InputForm, OutputForm, StepForm, TermForm, VerificationForm
+from comity.node.client.forms import CheckForm, TermForm, VerificationForm
 from comity.node.intents.deciding import explanations
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.work import verifications
-from comity.protocol.writing.identifiers import sha256
 from nodes import RunningNode, running, until
+from stepping import defaults, step
 from versions_made import asked, make
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 
@@ -27,11 +25,6 @@ DEMANDING = RULES + (
 )
 
 
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
-
-
 async def check(node: RunningNode, version: bytes, *, passed: bool, severity: Any = "error") -> None:
     form = CheckForm(
         A if node.name != NORTH else "plain/a", version.hex(), "rows_there", passed, severity=severity
@@ -42,19 +35,9 @@ async def check(node: RunningNode, version: bytes, *, passed: bool, severity: An
 async def weighed(node: RunningNode, world: World, run: str) -> Any:
     """What a dry run says of the weight of a work on the version."""
     await node.service.fetch_head(A, "")
-    form = StepForm(
-        orchestrator="dagster",
-        run=run,
-        step="s",
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(asset="plain/b")],
-        inputs=[InputForm(A)],
-    )
-    credential = world[node.name].credentials["automation/main"][1].id
-    defaults = Defaults(purpose="care", credential=credential)
+    form, given = step("plain/b", A, run=run, step="s"), defaults(world, node.name)
     answer = await node.service.call(
-        lambda: explanations.explain_step(node.core, form, defaults, frozenset(FOUR), tier=0)
+        lambda: explanations.explain_step(node.core, form, given, frozenset(FOUR), tier=0)
     )
     return answer.weights[0]
 
@@ -64,7 +47,7 @@ def knows(node: RunningNode, version: bytes, outcome: str, member: str) -> bool:
     return any((each.header.outcome, each.member) == (outcome, member) for each in said)
 
 
-async def test_what_others_found_good_adds_to_the_weight(autojump: object) -> None:
+async def test_what_others_found_good_adds_to_the_weight(autojump_clock) -> None:
     world = World(FOUR, policy=policy_body(observation_weight=100_000))
     async with running(world) as nodes:
         north, south, institute = nodes[NORTH], nodes[SOUTH], nodes[INSTITUTE]
@@ -82,7 +65,7 @@ async def test_what_others_found_good_adds_to_the_weight(autojump: object) -> No
         assert after.checks == ["plain/a:rows_there"]
 
 
-async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_that(autojump: object) -> None:
+async def test_a_policy_demands_that_a_check_passed_and_a_later_warning_ends_that(autojump_clock) -> None:
     world = World(FOUR, policy=policy_body(DEMANDING))
     async with running(world) as nodes:
         north, institute = nodes[NORTH], nodes[INSTITUTE]

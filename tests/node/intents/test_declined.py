@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 import trio
 
+from audited import run
 from comity.node.client import LaunchedStep, LaunchForm, NodeClient, OutputForm, StandingsForm
 from comity.node.signing import asking
 from comity.node.signing.hand import Hand, now
 from comity.protocol.writing.envelope import SignedRecord
-from command_line import Said, comity
+from command_line import comity
 from houses import DEADLINE_S, RunningHouse
 from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
 from waiting import Wait
@@ -26,8 +27,25 @@ REASON = 'no birth dates, "please" \u05d0\u3164'
 SHOWN = r'"no birth dates, \"please\" ' + "\u05d0" + r'\u3164"'
 
 
-async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
+@pytest.fixture
+async def houses(place):
+    async with pair(place) as running:
+        yield running
+
+
+@pytest.fixture
+def north(houses):
+    return houses[NORTH]
+
+
+@pytest.fixture
+def south(houses):
+    return houses[SOUTH]
+
+
+@pytest.fixture
+async def asked(north):
+    return await ask_for_pooled(north)
 
 
 async def approver(
@@ -55,205 +73,167 @@ async def heard(house: RunningHouse, record: str) -> None:
         await house.ask(lambda client: client.record(record), "reader")
 
 
-async def test_whoever_asked_is_told_who_declined_and_why(place: Path) -> None:
-    async with pair(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
-        asked = await ask_for_pooled(north)
-        officer = await approver(south, place, "one")
-        wait = Wait(DEADLINE_S)
-        while (before := await intent(north, asked.intent))["votes"].get(SOUTH) != "defer":
-            await wait.let_run(before)
-        said = (
-            await run(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")
-        ).json
-        assert (said["told"], said["problem"]) == ([NORTH], "")
-        await heard(north, said["declined"])
-        sentence = f"declined by spiffe://{SOUTH}/operator/one, {OFFICER} of {SOUTH}: {SHOWN}"
-        take_back = f"comity intent withdraw {asked.intent}"
-        for house in (north, south):
-            for words in (("waiting",), ("why", asked.intent), ("intent", "show", asked.intent)):
-                shown = (await run(house, *words)).output
-                assert f"because {sentence}" in shown, words
-        for words in (("waiting",), ("why", asked.intent)):
-            assert take_back in (await run(north, *words)).output
-        after = await intent(north, asked.intent)
-        assert [(row["reason"], row["by"]) for row in after["declined"]] == [
-            (REASON, f"spiffe://{SOUTH}/operator/one")
-        ]
-        # Nobody was asked again for it, and nothing was judged otherwise.
-        assert {name: after[name] for name in ("asks", "ask", "needs", "votes")} == {
-            name: before[name] for name in ("asks", "ask", "needs", "votes")
-        }
+async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, asked):
+    officer = await approver(south, place, "one")
+    wait = Wait(DEADLINE_S)
+    while (before := await intent(north, asked.intent))["votes"].get(SOUTH) != "defer":
+        await wait.let_run(before)
+    said = (await run(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")).json
+    assert (said["told"], said["problem"]) == ([NORTH], "")
+    await heard(north, said["declined"])
+    sentence = f"declined by spiffe://{SOUTH}/operator/one, {OFFICER} of {SOUTH}: {SHOWN}"
+    take_back = f"comity intent withdraw {asked.intent}"
+    for house in (north, south):
+        for words in (("waiting",), ("why", asked.intent), ("intent", "show", asked.intent)):
+            shown = (await run(house, *words)).output
+            assert f"because {sentence}" in shown, words
+    for words in (("waiting",), ("why", asked.intent)):
+        assert take_back in (await run(north, *words)).output
+    after = await intent(north, asked.intent)
+    assert [(row["reason"], row["by"]) for row in after["declined"]] == [
+        (REASON, f"spiffe://{SOUTH}/operator/one")
+    ]
+    # Nobody was asked again for it, and nothing was judged otherwise.
+    assert {name: after[name] for name in ("asks", "ask", "needs", "votes")} == {
+        name: before[name] for name in ("asks", "ask", "needs", "votes")
+    }
 
 
-async def test_a_held_run_says_who_declined(place: Path) -> None:
-    async with pair(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
-        step = LaunchedStep("pooled", [OutputForm("pooled", media_type="text/csv")])
-        form = LaunchForm(
-            *("dagster", "run-1", "study", "ab" * 32, [step]),
-            context=CONTEXT,
-            purpose="survival_study",
-            holds=True,
-            wait_s=0.3,
-        )
-        held = await north.ask(lambda client: client.launch(form))
-        officer = await approver(south, place, "one")
-        words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
-        await heard(north, (await run(south, *words)).json["declined"])
-        (standing,) = await north.ask(lambda client: client.standings(StandingsForm(["run-1"])))
-        (cause,) = standing.steps["pooled"].declined
-        assert standing.standing == "waits"
-        assert cause.message.endswith(f'{OFFICER} of {SOUTH}: "too early"')
-        assert standing.steps["pooled"].waits_for[0] == cause
+async def test_a_held_run_says_who_declined(place, north, south):
+    step = LaunchedStep("pooled", [OutputForm("pooled", media_type="text/csv")])
+    form = LaunchForm(
+        *("dagster", "run-1", "study", "ab" * 32, [step]),
+        context=CONTEXT,
+        purpose="survival_study",
+        holds=True,
+        wait_s=0.3,
+    )
+    held = await north.ask(lambda client: client.launch(form))
+    officer = await approver(south, place, "one")
+    words = ("approve", held.steps[0].intent, *officer, "--decline", "too early", "--yes", "--json")
+    await heard(north, (await run(south, *words)).json["declined"])
+    (standing,) = await north.ask(lambda client: client.standings(StandingsForm(["run-1"])))
+    (cause,) = standing.steps["pooled"].declined
+    assert standing.standing == "waits"
+    assert cause.message.endswith(f'{OFFICER} of {SOUTH}: "too early"')
+    assert standing.steps["pooled"].waits_for[0] == cause
 
 
-async def test_who_declined_may_approve_and_take_it_back(place: Path) -> None:
-    async with pair(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
-        asked = await ask_for_pooled(north)
-        officer = await approver(south, place, "one")
-        words = ("approve", asked.intent, *officer)
-        await run(south, *words, "--decline", "first", "--yes")
-        await run(south, *words, "--decline", "second", "--yes")
-        assert len((await intent(south, asked.intent))["declined"]) == 1
-        back = (await run(south, *words, "--withdraw", "--json")).json
-        assert [each["told"] for each in back["withdrawn"]] == [[NORTH]]
-        await heard(north, back["withdrawn"][0]["record"])
-        for house in (north, south):
-            assert "declined" not in (await run(house, "waiting")).output
-        assert "has not declined it" in (await run(south, *words, "--withdraw", status=2)).errors
-        await run(south, *words, "--decline", "third", "--yes")
-        await run(south, *words, "--yes")
-        decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
-        assert decided.outcome == "execute"
-        assert decided.declined == []
-        too_late = await run(south, *words, "--decline", "fourth", "--yes", status=2)
-        assert "withdraw it first" in too_late.errors
+async def test_who_declined_may_approve_and_take_it_back(place, north, south, asked):
+    officer = await approver(south, place, "one")
+    words = ("approve", asked.intent, *officer)
+    await run(south, *words, "--decline", "first", "--yes")
+    await run(south, *words, "--decline", "second", "--yes")
+    assert len((await intent(south, asked.intent))["declined"]) == 1
+    back = (await run(south, *words, "--withdraw", "--json")).json
+    assert [each["told"] for each in back["withdrawn"]] == [[NORTH]]
+    await heard(north, back["withdrawn"][0]["record"])
+    for house in (north, south):
+        assert "declined" not in (await run(house, "waiting")).output
+    assert "has not declined it" in (await run(south, *words, "--withdraw", status=2)).errors
+    await run(south, *words, "--decline", "third", "--yes")
+    await run(south, *words, "--yes")
+    decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
+    assert decided.outcome == "execute"
+    assert decided.declined == []
+    too_late = await run(south, *words, "--decline", "fourth", "--yes", status=2)
+    assert "withdraw it first" in too_late.errors
 
 
-async def test_who_could_not_approve_is_not_heard(place: Path) -> None:
+async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
     """Of another class than is wanted; or whoever asks, under another key."""
-    async with pair(place) as houses:
-        north, south = houses[NORTH], houses[SOUTH]
-        asked = await ask_for_pooled(north)
-        steward = await approver(south, place, "two", authority_class="data-steward")
-        requester = await approver(north, place, "three", subject="node/n1")
-        for house, options in ((south, steward), (north, requester)):
-            words = ("approve", asked.intent, *options, "--decline", "never", "--yes", "--json")
-            said = (await run(house, *words, status=1)).json
-            assert said["problem"] == "no intent here waits for an approval that this credential could give"
-            await heard(north, said["declined"])
-        why: Any = await north.ask(partial(NodeClient.why, name=asked.intent), "reader")
-        assert why["intents"][0]["intent"]["declined"] == []
-        assert "declined" not in (await run(north, "waiting")).output
+    steward = await approver(south, place, "two", authority_class="data-steward")
+    requester = await approver(north, place, "three", subject="node/n1")
+    for house, options in ((south, steward), (north, requester)):
+        words = ("approve", asked.intent, *options, "--decline", "never", "--yes", "--json")
+        said = (await run(house, *words, status=1)).json
+        assert said["problem"] == "no intent here waits for an approval that this credential could give"
+        await heard(north, said["declined"])
+    why: Any = await north.ask(partial(NodeClient.why, name=asked.intent), "reader")
+    assert why["intents"][0]["intent"]["declined"] == []
+    assert "declined" not in (await run(north, "waiting")).output
 
 
-async def test_a_reason_that_cannot_be_signed_is_refused_with_a_sentence(place: Path) -> None:
-    async with pair(place) as houses:
-        asked = await ask_for_pooled(houses[NORTH])
-        officer = await approver(houses[SOUTH], place, "one")
-        for reason in ("", " ", "\u3164\u200b", "a\nb", "a\u202eb", "\x1b[2J", "x" * 256):
-            words = ("approve", asked.intent, *officer, "--decline", reason, "--yes")
-            said = await run(houses[SOUTH], *words, status=2)
-            assert "a reason has to have 1 to 255 characters, in one line" in said.errors, reason
-        assert (await intent(houses[SOUTH], asked.intent))["declined"] == []
+async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(place, south, asked):
+    officer = await approver(south, place, "one")
+    for reason in ("", " ", "\u3164\u200b", "a\nb", "a\u202eb", "\x1b[2J", "x" * 256):
+        words = ("approve", asked.intent, *officer, "--decline", reason, "--yes")
+        said = await run(south, *words, status=2)
+        assert "a reason has to have 1 to 255 characters, in one line" in said.errors, reason
+    assert (await intent(south, asked.intent))["declined"] == []
+
+    key = place / "one.pem"
+    before = key.read_bytes()
+    refused = await run(south, "approve", asked.intent, *officer, "--yes", "--out", key, status=2)
+    assert "this file exists already" in refused.errors
+    assert key.read_bytes() == before
 
 
-async def test_a_word_under_one_credential_is_none_under_another(place: Path) -> None:
+async def test_a_word_under_one_credential_is_none_under_another(place, south, asked):
     """Somebody who is an officer and a steward says no as the one, whatever they have said as the other."""
-    async with pair(place) as houses:
-        south = houses[SOUTH]
-        asked = await ask_for_pooled(houses[NORTH])
-        officer = await approver(south, place, "one")
-        issued = await run(
-            south,
-            *(
-                "credential",
-                "issue",
-                "--subject",
-                "operator/one",
-                "--kind",
-                "person",
-                "--class",
-                "data-steward",
-            ),
-            *("--public", place / "one.pub.json", "--action", "approve", "--asset", "*/pooled", "--json"),
-        )
-        steward = (*officer[:3], issued.json["credential"])
-        words = ("approve", asked.intent)
-        assert (
-            "wanted is somebody who holds" in (await run(south, *words, *steward, "--yes", status=1)).output
-        )
-        await run(south, *words, *officer, "--decline", "no", "--yes")
-        await run(south, *words, *steward, "--yes", status=1)
-        assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["no"]
+    officer = await approver(south, place, "one")
+    issued = await run(
+        south,
+        *(
+            "credential",
+            "issue",
+            "--subject",
+            "operator/one",
+            "--kind",
+            "person",
+            "--class",
+            "data-steward",
+        ),
+        *("--public", place / "one.pub.json", "--action", "approve", "--asset", "*/pooled", "--json"),
+    )
+    steward = (*officer[:3], issued.json["credential"])
+    words = ("approve", asked.intent)
+    assert "wanted is somebody who holds" in (await run(south, *words, *steward, "--yes", status=1)).output
+    await run(south, *words, *officer, "--decline", "no", "--yes")
+    await run(south, *words, *steward, "--yes", status=1)
+    assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["no"]
 
 
-async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place: Path) -> None:
-    async with pair(place) as houses:
-        south = houses[SOUTH]
-        asked = await ask_for_pooled(houses[NORTH])
-        officer = await approver(south, place, "one")
-        issued = await run(
-            south,
-            *("credential", "issue", "--subject", "operator/one", "--kind", "person", "--class", OFFICER),
-            *("--public", place / "one.pub.json", "--asset", "*/pooled", "--json"),
-        )
-        mistaken = (*officer[:3], issued.json["credential"])
-        await run(south, "approve", asked.intent, *mistaken, "--yes", status=1)
-        assert asked.intent in [row["intent"] for row in (await run(south, "waiting", "--json")).json]
+async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place, south, asked):
+    officer = await approver(south, place, "one")
+    issued = await run(
+        south,
+        *("credential", "issue", "--subject", "operator/one", "--kind", "person", "--class", OFFICER),
+        *("--public", place / "one.pub.json", "--asset", "*/pooled", "--json"),
+    )
+    mistaken = (*officer[:3], issued.json["credential"])
+    await run(south, "approve", asked.intent, *mistaken, "--yes", status=1)
+    assert asked.intent in [row["intent"] for row in (await run(south, "waiting", "--json")).json]
 
 
-async def test_what_is_signed_is_written_over_no_file(place: Path) -> None:
-    async with pair(place) as houses:
-        asked = await ask_for_pooled(houses[NORTH])
-        officer = await approver(houses[SOUTH], place, "one")
-        key = place / "one.pem"
-        before = key.read_bytes()
-        said = await run(houses[SOUTH], "approve", asked.intent, *officer, "--yes", "--out", key, status=2)
-        assert "this file exists already" in said.errors
-        assert key.read_bytes() == before
-
-
-async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with pair(place) as houses:
-        south = houses[SOUTH]
-        asked = await ask_for_pooled(houses[NORTH])
-        words = ("approve", asked.intent, *await approver(south, place, "one"), "--yes", "--decline")
-        with monkeypatch.context() as ahead:
-            ahead.setattr(asking, "now", lambda: now() + 100_000)
-            await run(south, *words, "of tomorrow", status=1)
-        await run(south, *words, "of today")
-        assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["of today"]
+async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(place, monkeypatch, south, asked):
+    words = ("approve", asked.intent, *await approver(south, place, "one"), "--yes", "--decline")
+    with monkeypatch.context() as ahead:
+        ahead.setattr(asking, "now", lambda: now() + 100_000)
+        await run(south, *words, "of tomorrow", status=1)
+    await run(south, *words, "of today")
+    assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["of today"]
 
 
 @pytest.mark.quick
-async def test_an_approval_that_is_taken_back_revives_no_older_decline(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with pair(place) as houses:
-        south = houses[SOUTH]
-        asked = await ask_for_pooled(houses[NORTH])
-        officer = await approver(south, place, "one")
-        words = ("approve", asked.intent, *officer, "--yes")
-        with monkeypatch.context() as earlier:
-            earlier.setattr(asking, "now", lambda: now() - 9_000)
-            await run(south, *words, "--decline", "no")
-            # It has ended when it is given: so the intent stays open.
-            earlier.setattr(asking, "now", lambda: now() - 8_000)
-            said = await run(south, *words, "--hours", "1", "--json", status=1)
-        assert (await intent(south, asked.intent))["declined"] == []
+async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, monkeypatch, south, asked):
+    officer = await approver(south, place, "one")
+    words = ("approve", asked.intent, *officer, "--yes")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(asking, "now", lambda: now() - 9_000)
+        await run(south, *words, "--decline", "no")
+        # It has ended when it is given: so the intent stays open.
+        earlier.setattr(asking, "now", lambda: now() - 8_000)
+        said = await run(south, *words, "--hours", "1", "--json", status=1)
+    assert (await intent(south, asked.intent))["declined"] == []
 
-        def taken_back() -> SignedRecord:
-            hand = Hand.of(south.home.path, None)
-            holder = hand.holder(place / "one.pem", hand.credential(str(officer[3])))
-            return asking.withdrawal(holder, said.json["approval"])
+    def taken_back() -> SignedRecord:
+        hand = Hand.of(south.home.path, None)
+        holder = hand.holder(place / "one.pem", hand.credential(str(officer[3])))
+        return asking.withdrawal(holder, said.json["approval"])
 
-        back = await trio.to_thread.run_sync(taken_back)
-        await south.ask(lambda client: client.submit_record(back.encoded()), "operator")
-        shown = await intent(south, asked.intent)
-        assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
-        assert shown["declined"] == []
+    back = await trio.to_thread.run_sync(taken_back)
+    await south.ask(lambda client: client.submit_record(back.encoded()), "operator")
+    shown = await intent(south, asked.intent)
+    assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
+    assert shown["declined"] == []

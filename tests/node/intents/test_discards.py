@@ -88,26 +88,19 @@ async def test_what_was_promoted_is_not_discarded(place: Path) -> None:
         assert caught.value.code == "permit_used"
 
 
-@pytest.mark.mostly_slow(5)
-@pytest.mark.parametrize(
-    ("changes", "code"),
-    [
-        ({"start": "00" * 32}, "start_unknown"),
-        ({"asset": f"{NORTH}/plain/b"}, "start_unknown"),
-        ({"digest": "short"}, "form_invalid"),
-        ({"causes": [TermForm("No Code!")]}, "form_invalid"),
-        ({"media_type": "y" * 300}, "actuation_unwritable"),
-    ],
-)
-async def test_a_discard_that_says_nothing_of_the_work(
-    place: Path, changes: dict[str, Any], code: str
-) -> None:
+async def test_a_discard_that_says_nothing_of_the_work(place: Path) -> None:
     async with solo(place) as house:
         _, form = await begun(house)
-        with pytest.raises(NodeError) as caught:
-            await discard(house, dataclasses.replace(form, **changes))
-        assert caught.value.code == code
-        assert code != "form_invalid" or isinstance(caught.value, FormInvalidError)
+        for changes, code in (
+            ({"start": "00" * 32}, "start_unknown"),
+            ({"asset": f"{NORTH}/plain/b"}, "start_unknown"),
+            ({"digest": "short"}, "form_invalid"),
+            ({"causes": [TermForm("No Code!")]}, "form_invalid"),
+            ({"media_type": "y" * 300}, "actuation_unwritable"),
+        ):
+            with pytest.raises(FormInvalidError if code == "form_invalid" else NodeError) as caught:
+                await discard(house, dataclasses.replace(form, **changes))
+            assert caught.value.code == code, changes
 
 
 @pytest.mark.slow

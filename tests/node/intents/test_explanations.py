@@ -11,16 +11,15 @@ from rich.console import Console
 from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.lifting_needs import Explanation, explain
 from comity.node.cli.decisions.intent_words import say_explained
-from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.forms import InputForm, OutputForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
-from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import draft, is_governed
-from comity.protocol.writing.identifiers import sha256
 from memory_network import MemoryNetwork
 from next_epochs import successor
 from nodes import RunningNode, TrioClock, still
+from stepping import defaults, step
 from world import BOARD, FOUR, NORTH, RULES, START, World, policy_body
 
 APPROVED = """
@@ -30,27 +29,12 @@ unless { context.approvals.contains("data-protection-officer") };
 """
 
 
-def form(output: str) -> StepForm:
-    return StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(output)],
-    )
-
-
 def node_of(world: World) -> RunningNode:
     """A node that reaches nobody."""
     node = RunningNode(world[NORTH], MemoryNetwork(Random(1)), TrioClock())
     node.core.admit(world.common)
     node.core.drain()
     return node
-
-
-def defaults(world: World) -> Defaults:
-    return Defaults("care", world[NORTH].credentials["automation/main"][1].id)
 
 
 async def test_an_explained_intent_is_never_the_one_that_is_filed(
@@ -66,10 +50,10 @@ async def test_an_explained_intent_is_never_the_one_that_is_filed(
         return explain(case)
 
     monkeypatch.setattr(explanations, "explain", kept)
-    explain_step(node.core, form("plain/a"), defaults(world), frozenset(FOUR))
+    explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
     (case,) = cases
     assert case.intent.body.run.orchestrator == ORCHESTRATOR
-    assert case.intent.id != draft(node.core, form("plain/a"), defaults(world)).intent.id
+    assert case.intent.id != draft(node.core, step("plain/a"), defaults(world, NORTH)).intent.id
     for record in (case.intent, case.ask):
         assert node.core.holdings.peek(record.id) is None
         assert node.store.holds([record.id]) == frozenset()
@@ -83,7 +67,7 @@ async def test_a_fault_is_explained_as_an_abstention(
     node = node_of(world)
     fault = Explanation(Fault("policy_fault", "policy_engine_failed"))
     monkeypatch.setattr(explanations, "explain", lambda case: fault)
-    answer = explain_step(node.core, form("plain/a"), defaults(world), frozenset(FOUR))
+    answer = explain_step(node.core, step("plain/a"), defaults(world, NORTH), frozenset(FOUR))
     assert (answer.outcome, answer.causes[0].code, answer.outputs) == ("defer", "policy_fault", [])
 
 
@@ -103,20 +87,20 @@ async def test_what_would_be_decided(
 ) -> None:
     world = World()
     node = node_of(world)
-    answer = explain_step(node.core, form(output), defaults(world), frozenset(reachable))
+    answer = explain_step(node.core, step(output), defaults(world, NORTH), frozenset(reachable))
     assert answer.outcome == outcome
 
 
 async def test_data_of_a_former_member_stays_governed(autojump_clock: object) -> None:
     """Its domain is no part of an own name, or else patterns such as `*/patients` would not match any more."""
     world = World()
-    node, reads = node_of(world), replace(form("notes"), inputs=[InputForm(f"{BOARD}/patients")])
+    node, reads = node_of(world), replace(step("notes"), inputs=[InputForm(f"{BOARD}/patients")])
     assert is_governed(node.core, reads)
     node.core.take_epoch(successor(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.holdings.epoch.members
     assert is_governed(node.core, reads)
     with pytest.raises(Refused, match=f"no record of how {BOARD}/patients was made") as refused:
-        draft(node.core, reads, defaults(world))
+        draft(node.core, reads, defaults(world, NORTH))
     assert "its writer has left the coalition" in refused.value.hint
 
 
@@ -124,8 +108,8 @@ def test_what_would_be_withheld_after_an_approval_is_said() -> None:
     world = World(policy=policy_body(RULES + APPROVED))
     core = still(world, NORTH)
     output = OutputForm("released", columns=["inst", "time", "age"], isolates=True)
-    asked = replace(form("released"), outputs=[output], purpose="survival_study")
-    answer = explain_step(core, asked, defaults(world), frozenset(FOUR))
+    asked = replace(step("released"), outputs=[output], purpose="survival_study")
+    answer = explain_step(core, asked, defaults(world, NORTH), frozenset(FOUR))
     assert (answer.outcome, answer.outputs) == ("defer", [])
     ((permitted,),) = answer.lifted
     assert permitted.columns

@@ -48,6 +48,12 @@ from world import NORTH, SOUTH, START, World
 pytestmark = pytest.mark.slow_file
 
 
+@pytest.fixture
+async def house(place):
+    async with solo(place) as running:
+        yield running
+
+
 def unit(output: str, *inputs: str) -> LaunchedStep:
     return LaunchedStep(
         output, [OutputForm(output, media_type="text/csv")], [InputForm(each) for each in inputs]
@@ -81,54 +87,51 @@ async def until_waiting(house: RunningHouse, count: int) -> list[Any]:
     return rows
 
 
-async def test_ticks_of_a_schedule_wait_for_the_same_once(place: Path) -> None:
-    async with solo(place) as house:
-        first = await launch(house, "tick-1", unit("pooled"), recurring=True)
-        assert (first.steps[0].outcome, first.held_already) == ("defer", "")
-        for tick in ("tick-2", "tick-3"):
-            again = await launch(house, tick, unit("pooled"), recurring=True)
-            assert (again.steps[0].intent, again.held_already) == (first.steps[0].intent, "tick-1")
-            assert (await standing(house, tick)).standing == "unknown"
-        # Asked for again itself, it is not held beside itself, nor beside whoever came later.
-        # If runs came within one second, the name decides which one was first.
-        by_hand = await launch(house, "unscheduled", unit("pooled"))
-        assert by_hand.held_already == ""
-        assert (await launch(house, "tick-1", unit("pooled"), recurring=True)).held_already == ""
-        # What is not the same waits by itself.
-        for other in (unit("pooled"), unit("plain/a")), (unit("pooled", "nobodys"),):
-            assert (await launch(house, "other", *other, recurring=True)).held_already == ""
-        lacking, files = unit("plain/a", "patients"), [sha256(name).hex() for name in (b"a.csv", b"b.csv")]
-        for run, file in zip(("file-1", "file-2"), files, strict=True):
-            said = await launch(house, run, lacking, recurring=True, configuration=file)
-            assert (said.steps[0].intent, said.held_already) == ("", "")
+async def test_ticks_of_a_schedule_wait_for_the_same_once(house):
+    first = await launch(house, "tick-1", unit("pooled"), recurring=True)
+    assert (first.steps[0].outcome, first.held_already) == ("defer", "")
+    for tick in ("tick-2", "tick-3"):
+        again = await launch(house, tick, unit("pooled"), recurring=True)
+        assert (again.steps[0].intent, again.held_already) == (first.steps[0].intent, "tick-1")
+        assert (await standing(house, tick)).standing == "unknown"
+    # Asked for again itself, it is not held beside itself, nor beside whoever came later.
+    # If runs came within one second, the name decides which one was first.
+    by_hand = await launch(house, "unscheduled", unit("pooled"))
+    assert by_hand.held_already == ""
+    assert (await launch(house, "tick-1", unit("pooled"), recurring=True)).held_already == ""
+    # What is not the same waits by itself.
+    for other in (unit("pooled"), unit("plain/a")), (unit("pooled", "nobodys"),):
+        assert (await launch(house, "other", *other, recurring=True)).held_already == ""
+    lacking, files = unit("plain/a", "patients"), [sha256(name).hex() for name in (b"a.csv", b"b.csv")]
+    for run, file in zip(("file-1", "file-2"), files, strict=True):
+        said = await launch(house, run, lacking, recurring=True, configuration=file)
+        assert (said.steps[0].intent, said.held_already) == ("", "")
 
 
-async def test_every_held_run_knows_where_its_intent_stands(place: Path) -> None:
-    async with solo(place) as house:
-        first = await launch(house, "run-1", unit("pooled"), recurring=True)
-        await launch(house, "run-2", unit("pooled"))
-        for run in ("run-1", "run-2"):
-            said = await standing(house, run)
-            assert (said.standing, said.steps["pooled"].intent) == ("waits", first.steps[0].intent)
-            assert said.steps["pooled"].votes == {NORTH: "defer"}
-            why: Any = await house.ask(partial(NodeClient.why, name=run), "reader")
-            assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
+async def test_every_held_run_knows_where_its_intent_stands(house):
+    first = await launch(house, "run-1", unit("pooled"), recurring=True)
+    await launch(house, "run-2", unit("pooled"))
+    for run in ("run-1", "run-2"):
+        said = await standing(house, run)
+        assert (said.standing, said.steps["pooled"].intent) == ("waits", first.steps[0].intent)
+        assert said.steps["pooled"].votes == {NORTH: "defer"}
+        why: Any = await house.ask(partial(NodeClient.why, name=run), "reader")
+        assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
-async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(place: Path) -> None:
-    async with solo(place) as house:
-        intent = (await launch(house, "run-1", unit("pooled"), unit("plain/a"))).steps[0].intent
-        await launch(house, "run-2", unit("pooled"))
-        assert await end(house, "run-1") == []
-        assert [row["intent"] for row in await waiting(house)] == [intent]
-        assert await end(house, "run-2") == [intent]
-        assert await end(house, "run-2") == []
-        assert await waiting(house) == []
-        shown: Any = await house.ask(lambda client: client.intent(intent), "reader")
-        assert (shown["standing"], shown["outcome"]) == ("withdrawn", "refuse")
-        # Who wants it again asks anew.
-        again = await launch(house, "run-1", unit("pooled"))
-        assert (again.steps[0].outcome, again.steps[0].intent == intent) == ("defer", False)
+async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(house):
+    intent = (await launch(house, "run-1", unit("pooled"), unit("plain/a"))).steps[0].intent
+    await launch(house, "run-2", unit("pooled"))
+    assert await end(house, "run-1") == []
+    assert [row["intent"] for row in await waiting(house)] == [intent]
+    assert await end(house, "run-2") == [intent]
+    assert await end(house, "run-2") == []
+    assert await waiting(house) == []
+    shown: Any = await house.ask(lambda client: client.intent(intent), "reader")
+    assert (shown["standing"], shown["outcome"]) == ("withdrawn", "refuse")
+    # Who wants it again asks anew.
+    again = await launch(house, "run-1", unit("pooled"))
+    assert (again.steps[0].outcome, again.steps[0].intent == intent) == ("defer", False)
 
 
 @pytest.mark.quick
@@ -143,92 +146,82 @@ async def test_what_is_launched_while_automation_has_no_credential_is_held(place
         assert said.outcome == "execute"
 
 
-async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(place: Path) -> None:
-    async with solo(place) as house:
-        # Its step waited for the decision by itself, until the run failed.
-        intent = (await launch(house, "run-1", unit("pooled"), holds=False)).steps[0].intent
-        again = await launch(house, "run-2", unit("pooled"), resumes=["run-1"])
-        assert again.steps[0].intent == intent
-        assert await end(house, "run-2") == [intent]
-        assert await waiting(house) == []
+async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(house):
+    # Its step waited for the decision by itself, until the run failed.
+    intent = (await launch(house, "run-1", unit("pooled"), holds=False)).steps[0].intent
+    again = await launch(house, "run-2", unit("pooled"), resumes=["run-1"])
+    assert again.steps[0].intent == intent
+    assert await end(house, "run-2") == [intent]
+    assert await waiting(house) == []
 
 
-async def test_a_run_whose_input_was_made_anew_is_asked_for_again(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("plain/a")), b"first")
-        before = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
-        assert (await standing(house, "run-1")).standing == "waits"
-        await make(house, await submit(house, step("plain/a", run="again")), b"second")
-        assert (await standing(house, "run-1")).standing == "ready"
-        # As the queue does then. Nobody is asked to approve the intent on the older version any more.
-        after = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
-        assert after != before
-        assert (await standing(house, "run-1")).standing == "waits"
-        assert [row["intent"] for row in await waiting(house)] == [after]
+async def test_a_run_whose_input_was_made_anew_is_asked_for_again(house):
+    await make(house, await submit(house, step("plain/a")), b"first")
+    before = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
+    assert (await standing(house, "run-1")).standing == "waits"
+    await make(house, await submit(house, step("plain/a", run="again")), b"second")
+    assert (await standing(house, "run-1")).standing == "ready"
+    # As the queue does then. Nobody is asked to approve the intent on the older version any more.
+    after = (await launch(house, "run-1", unit("pooled", "plain/a"))).steps[0].intent
+    assert after != before
+    assert (await standing(house, "run-1")).standing == "waits"
+    assert [row["intent"] for row in await waiting(house)] == [after]
 
 
-async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: Path) -> None:
-    async with solo(place) as house:
-        before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
-        await launch(house, "run-1", unit("pooled"))
-        why = partial(comity, "why", "run-1", "--home", house.home.path)
-        assert "with the code" not in (await trio.to_thread.run_sync(why)).output
-        (asked,) = await waiting(house)
-        # Records tell seconds apart, and nobody deploys within one.
-        await house.until(lambda status: status["now"] > asked["at"])
-        await launch(house, "run-1", unit("pooled"), code=sha256(b"deployed").hex())
-        text = (await trio.to_thread.run_sync(why)).output
-        assert f"asked with the code {before}\n" in text
-        changed = f"the code was changed in between, before it was {before}\n"
-        assert f"asked with the code {after}; {changed}" in text
+async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
+    before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
+    await launch(house, "run-1", unit("pooled"))
+    why = partial(comity, "why", "run-1", "--home", house.home.path)
+    assert "with the code" not in (await trio.to_thread.run_sync(why)).output
+    (asked,) = await waiting(house)
+    # Records tell seconds apart, and nobody deploys within one.
+    await house.until(lambda status: status["now"] > asked["at"])
+    await launch(house, "run-1", unit("pooled"), code=sha256(b"deployed").hex())
+    text = (await trio.to_thread.run_sync(why)).output
+    assert f"asked with the code {before}\n" in text
+    changed = f"the code was changed in between, before it was {before}\n"
+    assert f"asked with the code {after}; {changed}" in text
 
 
-async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(
-    place: Path,
-) -> None:
+async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(house):
     """People would be asked to approve work on data that was made anew since, until the intent expires."""
-    async with solo(place) as house:
-        await make(house, await submit(house, step("plain/a")), b"1")
-        await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)
-        for number in (2, 3):
-            await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
-            if number == 2:
-                await launch(house, "tick-2", unit("pooled", "plain/a"), recurring=True)
-        newest = (await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)).steps[0].intent
-        assert (
+    await make(house, await submit(house, step("plain/a")), b"1")
+    await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)
+    for number in (2, 3):
+        await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
+        if number == 2:
             await launch(house, "tick-2", unit("pooled", "plain/a"), recurring=True)
-        ).held_already == "tick-1"
-        assert [row["intent"] for row in await waiting(house)] == [newest]
-        assert (await launch(house, "tick-1", unit("plain/b"), wait_s=10.0)).steps[0].outcome == "execute"
-        assert await waiting(house) == []
+    newest = (await launch(house, "tick-1", unit("pooled", "plain/a"), recurring=True)).steps[0].intent
+    assert (await launch(house, "tick-2", unit("pooled", "plain/a"), recurring=True)).held_already == "tick-1"
+    assert [row["intent"] for row in await waiting(house)] == [newest]
+    assert (await launch(house, "tick-1", unit("plain/b"), wait_s=10.0)).steps[0].outcome == "execute"
+    assert await waiting(house) == []
 
 
-async def test_a_step_that_waits_by_itself_keeps_its_intent(place: Path) -> None:
-    async with solo(place) as house:
-        asked = await submit(house, step("pooled", run="running", context=CONTEXT, wait_s=0.3))
-        launched = await launch(house, "held", unit("pooled"))
-        assert launched.steps[0].intent == asked.intent
-        assert await end(house, "held") == []
-        assert [row["intent"] for row in await waiting(house)] == [asked.intent]
+async def test_a_step_that_waits_by_itself_keeps_its_intent(house):
+    asked = await submit(house, step("pooled", run="running", context=CONTEXT, wait_s=0.3))
+    launched = await launch(house, "held", unit("pooled"))
+    assert launched.steps[0].intent == asked.intent
+    assert await end(house, "held") == []
+    assert [row["intent"] for row in await waiting(house)] == [asked.intent]
 
 
-async def test_what_would_make_the_same_is_told_apart(place: Path) -> None:
-    async with solo(place) as house:
-        asked: list[str] = []
-        await make(house, await submit(house, step("plain/b")), b"b")
-        for number in (1, 2):
-            await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
-            form = step("pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=0.3)
-            asked.append((await submit(house, form)).intent)
-        rows = sorted(await waiting(house), key=lambda row: asked.index(row["intent"]))
-        assert [row["assets"][0]["generations"] for row in rows] == [[1], [1]]
-        # That both read the same version of plain/b tells nobody anything.
-        read = [[(each["asset"], each["generation"]) for each in row["inputs_differ"]] for row in rows]
-        assert read == [[(f"{NORTH}/plain/a", 1)], [(f"{NORTH}/plain/a", 2)]]
-        text = (await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))).output
-        for number in (1, 2):
-            assert f"for care, in production, job job-{number}, run run-{number}, step pooled\n" in text
-            assert f"unlike others that wait, from {NORTH}/plain/a, generation {number}\n" in text
+async def test_what_would_make_the_same_is_told_apart(house):
+    asked: list[str] = []
+    await make(house, await submit(house, step("plain/b")), b"b")
+    for number in (1, 2):
+        await make(house, await submit(house, step("plain/a", run=f"a{number}")), b"%d" % number)
+        form = step("pooled", "plain/a", "plain/b", run=f"run-{number}", job=f"job-{number}", wait_s=0.3)
+        asked.append((await submit(house, form)).intent)
+    rows = sorted(await waiting(house), key=lambda row: asked.index(row["intent"]))
+    assert [row["assets"][0]["generations"] for row in rows] == [[1], [1]]
+    # That both read the same version of plain/b tells nobody anything.
+    read = [[(each["asset"], each["generation"]) for each in row["inputs_differ"]] for row in rows]
+    assert read == [[(f"{NORTH}/plain/a", 1)], [(f"{NORTH}/plain/a", 2)]]
+    text = (await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))).output
+    for number in (1, 2):
+        assert f"for care, in production, job job-{number}, run run-{number}, step pooled\n" in text
+        assert f"unlike others that wait, from {NORTH}/plain/a, generation {number}\n" in text
 
 
 async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
@@ -273,43 +266,39 @@ async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path)
 
 
 @pytest.mark.quick
-async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(place: Path) -> None:
-    async with solo(place) as house:
-        held = await launch(house, "run-1", unit("plain/a", "patients"))
-        assert held.steps[0].intent == ""
-        (row,) = await waiting(house)
-        assert (row["run"], row["standing"], row["assets"][0]["asset"]) == (
-            "run-1",
-            "unasked",
-            f"{NORTH}/plain/a",
-        )
-        assert [need["code"] for need in row["needs"]] == ["input_without_lineage"]
-        said = await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))
-        assert said.output.startswith("clinic-north.example/plain/a: unasked since ")
-        assert "\n  run run-1, step plain/a\n" in said.output
-        told = await trio.to_thread.run_sync(lambda: comity("why", "run-1", "--home", house.home.path))
-        assert told.output.startswith(
-            f"Run run-1: {NORTH}/plain/a is waiting, and the members cannot be asked"
-        )
-        assert "this node has no record of how clinic-north.example/patients was made" in told.output
-        assert (await standing(house, "run-1")).standing == "waits"
-        await make(house, await submit(house, step("patients", purpose="survival_study", run="x")), b"p")
-        assert (await standing(house, "run-1")).standing == "ready"
-        again = await launch(house, "run-1", unit("plain/a", "patients"), wait_s=10.0)
-        assert again.steps[0].outcome == "execute"
-        assert await waiting(house) == []
-        assert await house.ask(NodeClient.held_runs) == []
+async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
+    held = await launch(house, "run-1", unit("plain/a", "patients"))
+    assert held.steps[0].intent == ""
+    (row,) = await waiting(house)
+    assert (row["run"], row["standing"], row["assets"][0]["asset"]) == (
+        "run-1",
+        "unasked",
+        f"{NORTH}/plain/a",
+    )
+    assert [need["code"] for need in row["needs"]] == ["input_without_lineage"]
+    said = await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))
+    assert said.output.startswith("clinic-north.example/plain/a: unasked since ")
+    assert "\n  run run-1, step plain/a\n" in said.output
+    told = await trio.to_thread.run_sync(lambda: comity("why", "run-1", "--home", house.home.path))
+    assert told.output.startswith(f"Run run-1: {NORTH}/plain/a is waiting, and the members cannot be asked")
+    assert "this node has no record of how clinic-north.example/patients was made" in told.output
+    assert (await standing(house, "run-1")).standing == "waits"
+    await make(house, await submit(house, step("patients", purpose="survival_study", run="x")), b"p")
+    assert (await standing(house, "run-1")).standing == "ready"
+    again = await launch(house, "run-1", unit("plain/a", "patients"), wait_s=10.0)
+    assert again.steps[0].outcome == "execute"
+    assert await waiting(house) == []
+    assert await house.ask(NodeClient.held_runs) == []
 
 
 @pytest.mark.quick
-async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(place: Path) -> None:
-    async with solo(place) as house:
-        intents: set[str] = set()
-        for _ in range(3):
-            asked = await launch(house, "run-1", unit("pooled"), wait_s=0.0)
-            intents.add(asked.steps[0].intent)
-            assert await end(house, "run-1") == [asked.steps[0].intent]
-        assert len(intents) == 3
+async def test_what_was_withdrawn_is_asked_anew_within_the_same_second(house):
+    intents: set[str] = set()
+    for _ in range(3):
+        asked = await launch(house, "run-1", unit("pooled"), wait_s=0.0)
+        intents.add(asked.steps[0].intent)
+        assert await end(house, "run-1") == [asked.steps[0].intent]
+    assert len(intents) == 3
 
 
 @pytest.mark.quick
@@ -375,18 +364,17 @@ def test_a_run_whose_intent_a_new_process_has_not_taken_up_is_asked_for_anew() -
         assert said.standing == stands
 
 
-async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(place: Path) -> None:
-    async with solo(place) as house:
-        intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
-        words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
-        said = await trio.to_thread.run_sync(lambda: comity(*words))
-        assert "every member learns of it" in said.output
-        stands = await standing(house, "run-1")
-        assert stands.standing == "withdrawn"
-        assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]
-        for wrong, error in ((intent, NotPermittedError), ("ab" * 32, NotFoundError)):
-            with pytest.raises(error):
-                await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalForm(wrong)), "operator")
+async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(house):
+    intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
+    words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
+    said = await trio.to_thread.run_sync(lambda: comity(*words))
+    assert "every member learns of it" in said.output
+    stands = await standing(house, "run-1")
+    assert stands.standing == "withdrawn"
+    assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]
+    for wrong, error in ((intent, NotPermittedError), ("ab" * 32, NotFoundError)):
+        with pytest.raises(error):
+            await house.ask(partial(NodeClient.withdraw_intent, form=WithdrawalForm(wrong)), "operator")
 
 
 @pytest.mark.quick

@@ -32,6 +32,12 @@ from houses import RunningHouse
 from world import NORTH
 
 
+@pytest.fixture
+async def house(place):
+    async with solo(place) as running:
+        yield running
+
+
 def unit(output: str, *inputs: str) -> LaunchedStep:
     return LaunchedStep(
         output, [OutputForm(output, media_type="text/csv")], [InputForm(each) for each in inputs]
@@ -56,47 +62,42 @@ def codes(answer: Any) -> list[str]:
 
 
 @pytest.mark.slow
-async def test_a_step_finds_the_permit_that_its_launch_has_obtained(place: Path) -> None:
-    async with solo(place) as house:
-        for_care = dataclasses.replace(unit("plain/b"), purpose="care")
-        answer = await ask(house, launch(unit("plain/a"), for_care, unit("free"), purpose="survival_study"))
-        assert [each.outcome for each in answer.steps] == ["execute", "execute", "ungoverned"]
-        purposes = {"plain/a": "survival_study", "plain/b": "care"}
-        for (name, purpose), asked in zip(purposes.items(), answer.steps, strict=False):
-            found = await submit(house, step(name, purpose=purpose))
-            assert (found.intent, found.permit) == (asked.intent, asked.permit)
-            begin = StartForm(found.intent, f"{NORTH}/{name}")
-            await house.ask(partial(NodeClient.start, form=begin))
-        intents = await house.ask(lambda client: client.intents(), "reader")
-        assert len(intents) == 2
+async def test_a_step_finds_the_permit_that_its_launch_has_obtained(house):
+    for_care = dataclasses.replace(unit("plain/b"), purpose="care")
+    answer = await ask(house, launch(unit("plain/a"), for_care, unit("free"), purpose="survival_study"))
+    assert [each.outcome for each in answer.steps] == ["execute", "execute", "ungoverned"]
+    purposes = {"plain/a": "survival_study", "plain/b": "care"}
+    for (name, purpose), asked in zip(purposes.items(), answer.steps, strict=False):
+        found = await submit(house, step(name, purpose=purpose))
+        assert (found.intent, found.permit) == (asked.intent, asked.permit)
+        begin = StartForm(found.intent, f"{NORTH}/{name}")
+        await house.ask(partial(NodeClient.start, form=begin))
+    intents = await house.ask(lambda client: client.intents(), "reader")
+    assert len(intents) == 2
 
 
 @pytest.mark.slow
-async def test_each_step_has_an_answer_of_its_own(place: Path) -> None:
-    async with solo(place) as house:
-        form = launch(
-            unit("plain/a"), unit("forbidden/x"), unit("pooled"), unit("plain/c", "patients"), wait_s=0.5
-        )
-        answer = await ask(house, form)
-        assert [each.outcome for each in answer.steps] == ["execute", "refuse", "defer", "defer"]
-        assert codes(answer.steps[1]) == ["forbidden_class"]
-        # An input that nobody has made is no fault of the run: it waits.
-        assert (answer.steps[3].intent, codes(answer.steps[3])) == ("", ["input_without_lineage"])
-        (waits,) = await standings(house, "run-1")
-        assert (waits.standing, sorted(waits.steps)) == ("waits", ["forbidden/x", "plain/a", "pooled"])
-        (unknown,) = await standings(house, "run-2")
-        assert (unknown.standing, unknown.steps) == ("unknown", {})
+async def test_each_step_has_an_answer_of_its_own(house):
+    form = launch(
+        unit("plain/a"), unit("forbidden/x"), unit("pooled"), unit("plain/c", "patients"), wait_s=0.5
+    )
+    answer = await ask(house, form)
+    assert [each.outcome for each in answer.steps] == ["execute", "refuse", "defer", "defer"]
+    assert codes(answer.steps[1]) == ["forbidden_class"]
+    # An input that nobody has made is no fault of the run: it waits.
+    assert (answer.steps[3].intent, codes(answer.steps[3])) == ("", ["input_without_lineage"])
+    (waits,) = await standings(house, "run-1")
+    assert (waits.standing, sorted(waits.steps)) == ("waits", ["forbidden/x", "plain/a", "pooled"])
+    (unknown,) = await standings(house, "run-2")
+    assert (unknown.standing, unknown.steps) == ("unknown", {})
 
 
-async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(
-    place: Path,
-) -> None:
-    async with solo(place) as house:
-        together = [*unit("plain/a").outputs, *unit("pooled").outputs, *unit("forbidden/x").outputs]
-        answer = await ask(house, launch(LaunchedStep("all", together)))
-        (said,) = answer.steps
-        assert (said.outcome, [each.asset for each in said.outputs]) == ("restrict", [f"{NORTH}/plain/a"])
-        assert [each.asset for each in said.left_waiting] == [f"{NORTH}/pooled"]
+async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_is_refused(house):
+    together = [*unit("plain/a").outputs, *unit("pooled").outputs, *unit("forbidden/x").outputs]
+    answer = await ask(house, launch(LaunchedStep("all", together)))
+    (said,) = answer.steps
+    assert (said.outcome, [each.asset for each in said.outputs]) == ("restrict", [f"{NORTH}/plain/a"])
+    assert [each.asset for each in said.left_waiting] == [f"{NORTH}/pooled"]
 
 
 @pytest.mark.slow
@@ -109,91 +110,83 @@ async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place:
         assert (again.intent, again.outcome) == (said.intent, "defer")
 
 
-async def test_later_steps_are_explained_and_not_filed(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        later = [unit("plain/later", "released"), unit("forbidden/later", "released"), unit("nobodys")]
-        answer = await ask(house, launch(unit("plain/a"), later=later))
-        assert [each.outcome for each in answer.later] == ["execute", "refuse", "ungoverned"]
-        (standing,) = await standings(house, "run-1")
-        assert (standing.standing, sorted(standing.steps)) == ("decided", ["patients", "plain/a", "released"])
+async def test_later_steps_are_explained_and_not_filed(house):
+    await released(house)
+    later = [unit("plain/later", "released"), unit("forbidden/later", "released"), unit("nobodys")]
+    answer = await ask(house, launch(unit("plain/a"), later=later))
+    assert [each.outcome for each in answer.later] == ["execute", "refuse", "ungoverned"]
+    (standing,) = await standings(house, "run-1")
+    assert (standing.standing, sorted(standing.steps)) == ("decided", ["patients", "plain/a", "released"])
 
 
 @pytest.mark.parametrize(
     ("changes", "code"),
     [({"credential": "00" * 32}, "credential_unknown"), ({"ticket": "nonsense"}, "ticket_unreadable")],
 )
-async def test_what_is_wrong_with_a_launch_is_its_answer(
-    place: Path, changes: dict[str, str], code: str
-) -> None:
-    async with solo(place) as house:
-        answer = await ask(house, launch(unit("plain/a"), later=[unit("plain/b")], **changes))
-        assert [(each.outcome, codes(each)) for each in answer.steps] == [("refuse", [code])]
-        assert [(each.outcome, codes(each)) for each in answer.later] == [("refuse", [code])]
+async def test_what_is_wrong_with_a_launch_is_its_answer(changes, code, house):
+    answer = await ask(house, launch(unit("plain/a"), later=[unit("plain/b")], **changes))
+    assert [(each.outcome, codes(each)) for each in answer.steps] == [("refuse", [code])]
+    assert [(each.outcome, codes(each)) for each in answer.later] == [("refuse", [code])]
 
 
-async def test_a_launch_that_is_too_large_is_no_form(place: Path) -> None:
-    async with solo(place) as house:
-        for form in (
-            launch(*[unit("plain/a")] * 257),
-            launch(later=[unit("plain/a")] * 65),
-        ):
-            with pytest.raises(FormInvalidError):
-                await ask(house, form)
+async def test_a_launch_that_is_too_large_is_no_form(house):
+    for form in (
+        launch(*[unit("plain/a")] * 257),
+        launch(later=[unit("plain/a")] * 65),
+    ):
         with pytest.raises(FormInvalidError):
-            await standings(house, *["run"] * 257)
+            await ask(house, form)
+    with pytest.raises(FormInvalidError):
+        await standings(house, *["run"] * 257)
 
 
 # Repeats
 
 
-async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_once(place: Path) -> None:
-    async with solo(place) as house:
-        first = await ask(house, launch(unit("forbidden/x"), run="tick-1", recurring=True))
-        for number in range(2, 6):
-            again = await ask(house, launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True))
-            assert again.steps[0].intent == first.steps[0].intent
-            assert codes(again.steps[0]) == ["forbidden_class", "refused_before"]
-        intents = await house.ask(lambda client: client.intents(), "reader")
-        assert len(intents) == 1
-        # Somebody who starts it is heard, and so is what could not be refused for the same reason.
-        by_hand = await ask(house, launch(unit("forbidden/x"), run="by-hand"))
-        assert by_hand.steps[0].intent != first.steps[0].intent
-        other = await ask(house, launch(unit("forbidden/y"), run="tick-7", recurring=True))
-        assert codes(other.steps[0]) == ["forbidden_class"]
+async def test_what_nobody_started_and_was_refused_is_not_asked_for_again_at_once(house):
+    first = await ask(house, launch(unit("forbidden/x"), run="tick-1", recurring=True))
+    for number in range(2, 6):
+        again = await ask(house, launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True))
+        assert again.steps[0].intent == first.steps[0].intent
+        assert codes(again.steps[0]) == ["forbidden_class", "refused_before"]
+    intents = await house.ask(lambda client: client.intents(), "reader")
+    assert len(intents) == 1
+    # Somebody who starts it is heard, and so is what could not be refused for the same reason.
+    by_hand = await ask(house, launch(unit("forbidden/x"), run="by-hand"))
+    assert by_hand.steps[0].intent != first.steps[0].intent
+    other = await ask(house, launch(unit("forbidden/y"), run="tick-7", recurring=True))
+    assert codes(other.steps[0]) == ["forbidden_class"]
 
 
 @pytest.mark.slow
-async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(place: Path) -> None:
-    async with solo(place) as house:
-        held = (await equip(house, subject="node/other")).id.hex()
+async def test_a_refusal_stands_until_something_is_said_that_bears_on_it(house):
+    held = (await equip(house, subject="node/other")).id.hex()
 
-        async def tick(number: int) -> StepAnswer:
-            form = launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True, credential=held)
-            return (await ask(house, form)).steps[0]
+    async def tick(number: int) -> StepAnswer:
+        form = launch(unit("forbidden/x"), run=f"tick-{number}", recurring=True, credential=held)
+        return (await ask(house, form)).steps[0]
 
-        first = await tick(1)
-        assert codes(first) == ["forbidden_class"]
-        # Others go about their work: a credential, and a check that fails.
-        await equip(house, subject="node/third")
-        made = await ask(house, launch(unit("plain/a")))
-        await make(house, made.steps[0], b"a")
-        failed = VerificationForm("plain/a", "failed")
-        await house.ask(lambda client: client.verify_version(failed), "operator")
-        assert (await tick(2)).intent == first.intent
-        await trio.to_thread.run_sync(lambda: comity("credential", "revoke", held, "--home", house.home.path))
-        again = await tick(3)
-        assert again.intent != first.intent
-        assert "credential_revoked" in codes(again)
+    first = await tick(1)
+    assert codes(first) == ["forbidden_class"]
+    # Others go about their work: a credential, and a check that fails.
+    await equip(house, subject="node/third")
+    made = await ask(house, launch(unit("plain/a")))
+    await make(house, made.steps[0], b"a")
+    failed = VerificationForm("plain/a", "failed")
+    await house.ask(lambda client: client.verify_version(failed), "operator")
+    assert (await tick(2)).intent == first.intent
+    await trio.to_thread.run_sync(lambda: comity("credential", "revoke", held, "--home", house.home.path))
+    again = await tick(3)
+    assert again.intent != first.intent
+    assert "credential_revoked" in codes(again)
 
 
 @pytest.mark.slow
-async def test_what_is_permitted_is_asked_for_each_time(place: Path) -> None:
-    async with solo(place) as house:
-        for number in range(3):
-            answer = await ask(house, launch(unit("plain/a"), run=f"tick-{number}", recurring=True))
-            assert answer.steps[0].outcome == "execute"
-            await make(house, answer.steps[0], str(number).encode())
+async def test_what_is_permitted_is_asked_for_each_time(house):
+    for number in range(3):
+        answer = await ask(house, launch(unit("plain/a"), run=f"tick-{number}", recurring=True))
+        assert answer.steps[0].outcome == "execute"
+        await make(house, answer.steps[0], str(number).encode())
 
 
 def test_pauses_between_refusals_double_up_to_an_hour() -> None:

@@ -51,7 +51,7 @@ def flooded() -> tuple[World, CoalitionCore, list[SignedRecord]]:
 
 
 def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
-    _, core, own = flooded()
+    world, core, own = flooded()
     decided = {row["decision"] for row in intents_and_decisions.decisions(core)}
     shown: Any = page_views.decided(core)["rows"]
     taken_back = {row["record"] for row in api_listings.revocations(core, Selection()).rows}
@@ -63,9 +63,7 @@ def test_who_decides_and_takes_back_much_hides_nothing_of_another() -> None:
         else:
             assert record.id.hex() in taken_back
 
-
-def test_what_is_new_is_seen_behind_records_of_a_year_that_has_not_come() -> None:
-    world, core, _ = flooded()
+    # A new record is seen behind those of a year that has not come.
     before = stamp(core)
     assert stamp(core) == before
     core.admit([refusal(world[NORTH], f"new {NEWEST}", START + 1)])

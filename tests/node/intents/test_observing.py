@@ -13,6 +13,7 @@ import trio.testing
 from msgspec.structs import replace
 from rich.console import Console
 
+import stepping
 from comity.node.cli.rules.audit_mode import say_report
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.client.forms import InputForm, OutputForm, StepForm
@@ -36,16 +37,7 @@ DAY = 86_400
 
 
 def form(output: str, *inputs: str, **changes: Any) -> StepForm:
-    made = StepForm(
-        orchestrator="dagster",
-        run="run-1",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(output, isolates=True)],
-        inputs=[InputForm(name) for name in inputs],
-    )
-    return dataclasses.replace(made, **changes)
+    return stepping.step(output, *inputs, **{"outputs": [OutputForm(output, isolates=True)], **changes})
 
 
 class Observing:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 
-import pytest
-import trio
-
 from comity.node.client.forms import CheckForm, OutputForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.facts import step_answers
@@ -21,11 +18,6 @@ from stepping import make, step, submit
 from world import INSTITUTE, START, World
 
 
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
-
-
 async def withdrawn(node: RunningNode) -> list[str]:
     return [each.hex() for each in await node.service.call(lambda: withdraw_overtaken(node.core))]
 
@@ -36,9 +28,7 @@ def standing(node: RunningNode, intent: str) -> str:
     return tracked.standing
 
 
-async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
-    autojump: trio.testing.MockClock,
-) -> None:
+async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_clock) -> None:
     world = World()
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
@@ -51,7 +41,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         )
         held_run_updates.remember(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
-        autojump.jump(WAITED_FOR_S)
+        autojump_clock.jump(WAITED_FOR_S)
         # Somebody runs it again once it is approved.
         assert await withdrawn(node) == []
         late = await submit(node, world, step("pooled", "plain/a", run="run-3", code=sha256(b"late").hex()))
@@ -64,21 +54,21 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         assert await withdrawn(node) == []
 
 
-async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump: trio.testing.MockClock) -> None:
+async def test_an_intent_whose_place_is_taken_is_withdrawn(autojump_clock) -> None:
     world = World()
     async with running(world) as nodes:
         node = nodes[INSTITUTE]
         await until(lambda: len(node.service.connected()) == 3)
         await make(node, await submit(node, world, step("plain/a")), b"one")
         asked = await submit(node, world, step("pooled", "plain/a"))
-        autojump.jump(WAITED_FOR_S)
+        autojump_clock.jump(WAITED_FOR_S)
         assert await withdrawn(node) == []
         made = node.store.heads(f"{INSTITUTE}/plain/a")[0].actuation
         node.store.raise_head(Head(node.core.coalition, f"{INSTITUTE}/pooled", "", 1, made))
         assert await withdrawn(node) == [asked.intent]
 
 
-async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.testing.MockClock) -> None:
+async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump_clock) -> None:
     world = World()
     brief = world[INSTITUTE].credential(
         "automation/brief", kind="automation", held_by="node/n1", not_after=START + 2 * WAITED_FOR_S
@@ -95,7 +85,7 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
         stands = held_run_updates.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
-        autojump.jump(2 * WAITED_FOR_S)
+        autojump_clock.jump(2 * WAITED_FOR_S)
         # Its queue asks for it anew, under what is valid now.
         stands = held_run_updates.standing_of(node.core, "run-1")
         assert stands is not None
@@ -105,7 +95,7 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
 
 
 async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_approves_it(
-    autojump: trio.testing.MockClock,
+    autojump_clock,
 ) -> None:
     world = World()
     async with running(world) as nodes:

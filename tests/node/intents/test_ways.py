@@ -9,15 +9,14 @@ from typing import Any
 
 import msgspec
 import pytest
-import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+import stepping
 from comity.attestation.machines.supporting_records import certificate_records
 from comity.node.client.forms import (
     ActuationForm,
     DiscardForm,
-    InputForm,
     OutputForm,
     StartForm,
     StepAnswer,
@@ -60,11 +59,6 @@ CONFIRMED = RULES + (
 )
 
 
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
-
-
 def world_of(*ways: str, rules: str = RULES, realms: tuple[str, ...] = REALMS) -> World:
     """The purpose `care` is served in these ways, and everybody's automation may act in these realms."""
     purposes = (Purpose("care", ways=ways), Purpose("survival_study"))
@@ -77,15 +71,7 @@ def world_of(*ways: str, rules: str = RULES, realms: tuple[str, ...] = REALMS) -
 
 
 def form(output: str, *inputs: str, run: str = "1", isolates: bool = True) -> StepForm:
-    return StepForm(
-        orchestrator="dagster",
-        run=f"run-{run}",
-        step=output,
-        job="job",
-        code=sha256(b"code").hex(),
-        outputs=[OutputForm(asset=output, isolates=isolates)],
-        inputs=[InputForm(name) for name in inputs],
-    )
+    return stepping.step(output, *inputs, run=f"run-{run}", outputs=[OutputForm(output, isolates=isolates)])
 
 
 def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
@@ -95,12 +81,7 @@ def defaults(world: World, name: str) -> credentials_and_tickets.Defaults:
 async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
     answer = await node.service.call(lambda: decisions.submit(node.core, step, defaults(world, node.name)))
     intent = bytes.fromhex(answer.intent)
-
-    def settled() -> bool:
-        tracked = node.core.requester.tracked(intent)
-        return tracked is not None and tracked.standing != "asking"
-
-    await node.service.wait_for(intent, settled, 30)
+    await node.service.wait_for(intent, lambda: stepping.settled(node, intent), 30)
     return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
@@ -114,6 +95,16 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> 
     return bytes.fromhex(done.actuation)
 
 
+async def staged(node: RunningNode, world: World, run: str, content: bytes) -> bytes:
+    """Make a version of `plain/a` in production."""
+    credential = world[NORTH].credentials["automation/main"][1].id
+    production = credentials_and_tickets.Defaults("survival_study", credential)
+    answer = await node.service.call(decisions.submit, node.core, form("plain/a", run=run), production)
+    intent = bytes.fromhex(answer.intent)
+    await until(lambda: decisions.answer(node.core, intent).outcome == "execute")
+    return await made(node, decisions.answer(node.core, intent), content)
+
+
 def tried(answer: Any) -> list[tuple[str, str, bool]]:
     return [(each.way, each.outcome, each.chosen) for each in answer.ways]
 
@@ -124,7 +115,7 @@ def head(node: RunningNode, asset: str, realm: str = "production") -> bytes | No
 
 
 @pytest.mark.slow
-async def test_the_least_harmful_way_that_serves_is_taken(autojump: object) -> None:
+async def test_the_least_harmful_way_that_serves_is_taken(autojump_clock) -> None:
     world = world_of(*SERVED)
     async with running(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -137,7 +128,7 @@ async def test_the_least_harmful_way_that_serves_is_taken(autojump: object) -> N
 
 
 @pytest.mark.slow
-async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump: object) -> None:
+async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump_clock) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with running(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -147,7 +138,7 @@ async def test_a_way_that_rules_or_the_credential_forbid_is_not_taken(autojump: 
 
 
 @pytest.mark.slow
-async def test_production_is_refused_and_what_is_apart_is_not(autojump: object) -> None:
+async def test_production_is_refused_and_what_is_apart_is_not(autojump_clock) -> None:
     world = world_of("isolated", "staged", rules=NO_PRODUCTION)
     async with running(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -157,7 +148,7 @@ async def test_production_is_refused_and_what_is_apart_is_not(autojump: object) 
 
 
 @pytest.mark.slow
-async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_it(autojump: object) -> None:
+async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_it(autojump_clock) -> None:
     world = world_of(*SERVED, rules=CONFIRMED)
     async with running(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
@@ -166,14 +157,14 @@ async def test_where_every_way_wants_a_persons_word_the_least_harmful_waits_for_
 
 
 @pytest.mark.slow
-async def test_a_purpose_without_ways_is_served_as_ever(autojump: object) -> None:
+async def test_a_purpose_without_ways_is_served_as_ever(autojump_clock) -> None:
     world = world_of()
     async with running(world) as nodes:
         answer = await asked(nodes[NORTH], world, form("plain/a"))
         assert (answer.outcome, answer.way, answer.ways) == ("execute", "staged", [])
 
 
-async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object) -> None:
+async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -> None:
     world = world_of("dry_run")
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -206,25 +197,13 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object)
 
 
 @pytest.mark.slow
-async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
+async def test_what_is_made_apart_is_seen_there_alone(autojump_clock) -> None:
     """And takes no number away that makes its writer contradict itself."""
     world = world_of("isolated")
     a = f"{NORTH}/plain/a"
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = credentials_and_tickets.Defaults(
-            "survival_study", world[NORTH].credentials["automation/main"][1].id
-        )
-
-        async def staged(run: str) -> bytes:
-            answer = await north.service.call(
-                lambda: decisions.submit(north.core, form("plain/a", run=run), production)
-            )
-            intent = bytes.fromhex(answer.intent)
-            await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
-            return await made(north, decisions.answer(north.core, intent), run.encode())
-
-        first = await staged("s1")
+        first = await staged(north, world, "s1", b"s1")
         apart = await made(north, await asked(north, world, form("plain/a", run="i1")))
         assert (head(north, a), head(north, a, "preview/isolated")) == (first, apart)
         assert head(north, a, "preview/sampled") == first
@@ -233,7 +212,7 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
         intent: Any = north.core.holdings.get(bytes.fromhex(below.intent))
         assert intent.body.classes[0].inputs == (apart,)
         again = await made(north, await asked(north, world, form("plain/a", run="i2")), b"y")
-        second = await staged("s2")
+        second = await staged(north, world, "s2", b"s2")
         record: Any = north.core.holdings.get(second)
         assert (record.body.generation, record.body.previous) == (4, first)
         assert (head(north, a), head(north, a, "preview/isolated")) == (second, second)
@@ -241,9 +220,7 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
         assert not [r for node in nodes.values() for r in node.core.holdings.state.of_kind("misbehaviour")]
 
 
-async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other_ways(
-    autojump: object,
-) -> None:
+async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other_ways(autojump_clock) -> None:
     world = world_of("isolated", "staged")
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -258,7 +235,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
-async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: object) -> None:
+async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump_clock) -> None:
     """It is counted for an alert, which ends when a newer version is made."""
     world = world_of("isolated")
     async with running(world) as nodes:
@@ -267,19 +244,12 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: o
         failed = VerificationForm(apart.hex(), "failed")
         await north.service.call(lambda: verifications.verify_version(north.core, failed))
         await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
-        production = credentials_and_tickets.Defaults(
-            "survival_study", world[NORTH].credentials["automation/main"][1].id
-        )
-        anew = await north.service.call(
-            lambda: decisions.submit(north.core, form("plain/a", run="2"), production)
-        )
-        await until(lambda: decisions.answer(north.core, bytes.fromhex(anew.intent)).outcome == "execute")
-        await made(north, decisions.answer(north.core, bytes.fromhex(anew.intent)))
+        await staged(north, world, "2", b"x")
         assert [each.newest for each in own_wrong(north.core)] == [False]
 
 
 @pytest.mark.slow
-async def test_nobody_in_production_can_use_what_was_made_apart(autojump: object) -> None:
+async def test_nobody_in_production_can_use_what_was_made_apart(autojump_clock) -> None:
     world = world_of("isolated")
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -294,18 +264,12 @@ async def test_nobody_in_production_can_use_what_was_made_apart(autojump: object
 
 
 @pytest.mark.slow
-async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: object) -> None:
+async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump_clock) -> None:
     """However rules have changed since: nothing becomes more harmful, or another thing, while it runs."""
     world = world_of(*SERVED)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = credentials_and_tickets.Defaults(
-            "survival_study", world[NORTH].credentials["automation/main"][1].id
-        )
-        answer = await north.service.call(lambda: decisions.submit(north.core, form("plain/a"), production))
-        intent = bytes.fromhex(answer.intent)
-        await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
-        await made(north, decisions.answer(north.core, intent))
+        await staged(north, world, "1", b"x")
         first = await asked(north, world, form("plain/b", "plain/a"))
         assert first.way == "dry_run"
         rules = (
@@ -322,7 +286,7 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: obj
         assert [cause.code for cause in other.ways[0].causes] == ["no_trials"]
 
 
-async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> None:
+async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> None:
     """The launch gate has asked before the step does, perhaps in another process of the node."""
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     ticket = world[NORTH].ticket("automation/apart", ("plain/a",))
@@ -392,7 +356,7 @@ def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
     assert bool(reason) == bool(way_sentence(ways))
 
 
-async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_store(autojump: object) -> None:
+async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_store(autojump_clock) -> None:
     """It says the way that the step really takes, and rules on what can be taken back see that it can."""
     rules = RULES + (
         '@id("final") @mode("defer") @reason("cannot_be_taken_back")'
@@ -417,7 +381,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
 
 
 @pytest.mark.slow
-async def test_explaining_says_what_asking_would_choose(autojump: object) -> None:
+async def test_explaining_says_what_asking_would_choose(autojump_clock) -> None:
     world = world_of(*SERVED, realms=("production", "preview/isolated"))
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -426,7 +390,7 @@ async def test_explaining_says_what_asking_would_choose(autojump: object) -> Non
         assert (said.way, tried(said)) == (answer.way, tried(answer))
 
 
-async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump: object) -> None:
+async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump_clock) -> None:
     world = world_of("dry_run", "isolated")
     core = still(world, NORTH)
     with pytest.raises(Refused) as caught:

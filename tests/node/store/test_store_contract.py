@@ -37,6 +37,13 @@ def ids(records: list[SignedRecord] | tuple[SignedRecord, ...]) -> list[bytes]:
     return [record.id for record in records]
 
 
+@contextlib.contextmanager
+def failing_batch(store: Store) -> Iterator[None]:
+    with pytest.raises(ZeroDivisionError), store.batch():  # noqa: PT012  the batch fails after its writes
+        yield
+        raise ZeroDivisionError
+
+
 def without_body(record: SignedRecord) -> SignedRecord:
     return dataclasses.replace(record, body_bytes=None)
 
@@ -79,9 +86,8 @@ def test_own_records_and_changes_of_control_become_leaves_once(store: Store) -> 
 
 
 def test_a_batch_that_fails_leaves_no_gap_between_leaves(store: Store) -> None:
-    with contextlib.suppress(ZeroDivisionError), store.batch():
+    with failing_batch(store):
         store.put([say("vote", "1")], own=True)
-        raise ZeroDivisionError
     store.put([say("vote", "2")], own=True)
     assert (store.leaf_count(), store.leaves(0, 1)) == (1, [say("vote", "2").id])
 
@@ -312,14 +318,8 @@ def test_an_own_record_that_came_back_from_a_peer_first_still_gets_its_index(sto
 def test_a_batch_that_fails_leaves_no_gap(store: Store) -> None:
     kept, lost, last = say("credential", "kept"), say("credential", "lost"), say("credential", "last")
     store.put([kept], own=True)
-
-    def write_and_fail() -> None:
-        with store.batch():
-            store.put([lost], own=True)
-            raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        write_and_fail()
+    with failing_batch(store):
+        store.put([lost], own=True)
     store.put([last], own=True)
     assert store.own_log(COALITION, "governance") == [kept.id, last.id]
     page = store.feed(COALITION, 0, records_max=9, bytes_max=10_000)
@@ -402,20 +402,15 @@ def test_two_threads_that_vote_at_once_have_one_vote(store: Store) -> None:
 
 
 def test_a_batch_happens_whole_or_not_at_all(store: Store) -> None:
-    def write_and_fail() -> None:
-        with store.batch():
-            store.put([say("vote", "1", subject=[X])])
-            store.vote_once(X, 5, say("vote", "2"))
-            store.set_cursor("north", COALITION, Cursor(b"n" * 16, 1))
-            store.save_intent(intent_row(X))
-            store.save_run(RunRow("run-1"))
-            store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
-            store.save_withheld([Withheld(X, "a.example/b", "min_group_rows", "inst", 3)])
-            assert store.about(X)
-            raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        write_and_fail()
+    with failing_batch(store):
+        store.put([say("vote", "1", subject=[X])])
+        store.vote_once(X, 5, say("vote", "2"))
+        store.set_cursor("north", COALITION, Cursor(b"n" * 16, 1))
+        store.save_intent(intent_row(X))
+        store.save_run(RunRow("run-1"))
+        store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
+        store.save_withheld([Withheld(X, "a.example/b", "min_group_rows", "inst", 3)])
+        assert store.about(X)
     assert store.about(X) == []
     assert store.of_kind("vote") == []
     assert store.own_log(COALITION, "execution") == []
@@ -513,14 +508,8 @@ def test_a_run_is_forgotten_and_not_what_it_has_to_do_with_an_intent(store: Stor
     row, beside = RunRow("run-1", updated=1), RunRow("run-1", X, updated=1)
     store.save_run(row)
     store.save_run(beside)
-
-    def forget_and_fail() -> None:
-        with store.batch():
-            store.forget_run("run-1")
-            raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        forget_and_fail()
+    with failing_batch(store):
+        store.forget_run("run-1")
     assert store.run("run-1") == row
     for _ in range(2):
         store.forget_run("run-1")

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,7 @@ from comity.protocol.errors import StoreError
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
 from memory_store import MemoryStore
-from older_stores import make_older
+from older_stores import make_older, sql
 from said import COALITION, say
 
 X, Y = sha256(b"x"), sha256(b"y")
@@ -38,6 +39,12 @@ PEER = "spiffe://north.example/node/n1"
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     return tmp_path / "home" / "store.sqlite3"
+
+
+@pytest.fixture
+def store(path: Path) -> Iterator[Store]:
+    with closing(Store(path)) as opened:
+        yield opened
 
 
 @pytest.fixture
@@ -124,9 +131,7 @@ def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -
 def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> None:
     Store(path).close()
     value = damage.split("'")[1]
-    with sqlite3.connect(path) as connection:
-        connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (value,))
-    connection.close()
+    sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
     before = path.read_bytes()
     with pytest.raises(StoreError, match=f"has schema {value}; this program reads 1 to {SCHEMA}"):
         Store(path)
@@ -156,9 +161,7 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
 
 def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
     path.parent.mkdir()
-    with sqlite3.connect(path) as connection:
-        connection.execute("CREATE TABLE t (a)")
-    connection.close()
+    sql(path, "CREATE TABLE t (a)")
     path.chmod(0o600)
     with pytest.raises(StoreError, match="not a store of Comity"):
         Store(path)
@@ -234,8 +237,7 @@ def test_a_store_is_used_by_one_process(path: Path) -> None:
     Store(path).close()
 
 
-def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bound(path: Path) -> None:
-    store = Store(path)
+def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bound(store, path):
     for connection in (store._writer, store._reader):
         assert connection.execute("PRAGMA busy_timeout").fetchone() == (BUSY_MS_MAX,)
     store._writer.execute("PRAGMA busy_timeout=0")
@@ -247,7 +249,6 @@ def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bo
     other.close()
     store.put([say("vote", "2")])
     assert store.of_kind("vote") == [say("vote", "2")]
-    store.close()
 
 
 # Other eyes
@@ -290,8 +291,7 @@ def test_forgotten_values_are_in_no_file(path: Path) -> None:
 # Damage
 
 
-def test_a_damaged_record_is_no_record(path: Path) -> None:
-    store = Store(path)
+def test_a_damaged_record_is_no_record(store):
     vote, permit = say("vote", subject=[X]), say("permit")
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
@@ -301,11 +301,9 @@ def test_a_damaged_record_is_no_record(path: Path) -> None:
             store.get([damaged.id])
     with pytest.raises(StoreError, match="is damaged in the store"):
         store.about(X)
-    store.close()
 
 
-def test_a_full_disk_is_told_and_changes_nothing(path: Path) -> None:
-    store = Store(path)
+def test_a_full_disk_is_told_and_changes_nothing(store):
     fill(store)
     before = everything(store)
     (pages,) = store._writer.execute("PRAGMA page_count").fetchone()
@@ -317,7 +315,6 @@ def test_a_full_disk_is_told_and_changes_nothing(path: Path) -> None:
     record = say("credential", "y")
     store.put([record], own=True)
     assert store.own_log(COALITION, "governance")[1:] == [record.id]
-    store.close()
 
 
 # Crashes
@@ -433,21 +430,18 @@ def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path
     assert [len(re.findall(r"\bf(?:data)?sync\(", span)) for span in spans] == [0, 1] * 10
 
 
-def test_a_durable_transaction_runs_under_full_synchronization(path: Path) -> None:
-    store = Store(path)
+def test_a_durable_transaction_runs_under_full_synchronization(store):
     for durable, level in ((True, 2), (False, 1), (False, 1), (True, 2)):
         with store.batch(durable=durable):
             store.put([say("vote")])
             assert store._writer.execute("PRAGMA synchronous").fetchone() == (level,)
     assert store._writer.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-    store.close()
 
 
 # Readers
 
 
-def test_a_reader_does_not_wait_for_a_writer(path: Path) -> None:
-    store = Store(path)
+def test_a_reader_does_not_wait_for_a_writer(store):
     store.put([say("credential", "old")])
     seen: list[SignedRecord] = []
 
@@ -462,16 +456,13 @@ def test_a_reader_does_not_wait_for_a_writer(path: Path) -> None:
         reader.join(timeout=5)
     assert seen == [say("credential", "old")] * 2
     assert len(store.of_kind("credential")) == 2
-    store.close()
 
 
-def test_maintenance_empties_the_log_into_the_file(path: Path) -> None:
-    store = Store(path)
+def test_maintenance_empties_the_log_into_the_file(store, path):
     store.put([say("credential", f"{n}" * 500) for n in range(100)])
     before = path.stat().st_size
     store.maintain()
     assert path.stat().st_size > before + 50_000
-    store.close()
 
 
 # Both adapters, whatever is done

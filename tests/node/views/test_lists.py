@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
 
 from api_calls import make, released, solo, step, submit
+from audited import run
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
 from comity.node.client.selections import Listed, Selection
@@ -20,7 +20,6 @@ from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
-from command_line import Said, comity
 from houses import RunningHouse
 from next_epochs import successor
 from nodes import still
@@ -179,10 +178,6 @@ async def listed(house: RunningHouse, name: str, **chosen: object) -> Listed:
     return await house.ask(partial(NodeClient.listed, name=name, chosen=selection), "reader")
 
 
-async def command(house: RunningHouse, *words: str) -> Said:
-    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path))
-
-
 @pytest.mark.slow
 async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: Path) -> None:
     async with solo(place) as house:
@@ -232,17 +227,17 @@ async def test_entries_are_chosen_by_asset_class_outcome_person_and_time(place: 
 async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place: Path) -> None:
     async with solo(place) as house:
         await released(house)
-        first = await command(house, "decision", "list", "--limit", "1")
+        first = await run(house, "decision", "list", "--limit", "1")
         assert "1 older entry is left out. For the next page: --before " in first.output
         assert f"{NORTH}/" not in first.output
-        assert "MEMBER" not in (await command(house, "intent", "list")).output
+        assert "MEMBER" not in (await run(house, "intent", "list")).output
         before = first.output.partition("--before ")[2].split(". ")[0]
-        again = await command(house, "decision", "list", "--json", "--before", before)
+        again = await run(house, "decision", "list", "--json", "--before", before)
         (rest,) = again.json
         assert again.errors == ""
-        said = await command(house, "decision", "list", "--json", "--limit", "1")
+        said = await run(house, "decision", "list", "--json", "--limit", "1")
         (newest,) = said.json
         # Both may have the same second.
         assert {newest["step"], rest["step"]} == {"patients", "released"}
         assert f"--before {before}" in said.errors
-        assert "left out" not in (await command(house, "decision", "list", "--since", "2026-01-31")).output
+        assert "left out" not in (await run(house, "decision", "list", "--since", "2026-01-31")).output

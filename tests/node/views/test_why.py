@@ -39,6 +39,12 @@ DIGEST = sha256(b"measured").hex()
 CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
 
 
+@pytest.fixture
+async def house(place):
+    async with solo(place) as running:
+        yield running
+
+
 async def asked(house: RunningHouse, what: str, *words: object, status: int | None = 0) -> Said:
     return await trio.to_thread.run_sync(
         lambda: comity("why", what, *words, "--home", house.home.path, status=status)
@@ -59,43 +65,40 @@ async def test_a_refusal_has_the_words_of_the_policy(place: Path) -> None:
 
 
 @pytest.mark.quick
-async def test_a_run_that_was_answered_with_anothers_intent_shows_it(place: Path) -> None:
-    async with solo(place) as house:
-        first, second = [await submit(house, step("plain/a", run=run)) for run in ("run-1", "run-2")]
-        assert second.intent == first.intent
-        (each,) = (await told(house, "run-2"))["intents"]
-        assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
+async def test_a_run_that_was_answered_with_anothers_intent_shows_it(house):
+    first, second = [await submit(house, step("plain/a", run=run)) for run in ("run-1", "run-2")]
+    assert second.intent == first.intent
+    (each,) = (await told(house, "run-2"))["intents"]
+    assert (each["intent"]["intent"], each["intent"]["run"]) == (first.intent, "run-1")
 
 
-async def test_an_asset_names_the_decision_behind_its_newest_actuation(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        said = await told(house, "released")
-        assert (said["what"], said["name"], said["generation"]) == ("asset", f"{NORTH}/released", 1)
-        (each,) = said["intents"]
-        assert each["decision"]["outcome"] == "restrict"
-        assert [row["kind"] for row in each["work"]] == ["start", "actuation"]
-        assert each["work"][1]["record"] == said["actuation"]
-        text = (await asked(house, f"{NORTH}/released", "--full")).output
-        assert f"newest committed version known here is {said['actuation'][:16]}, generation 1" in text
-        assert "decided: restrict, " in text
-        assert f"by one vote (quorum 1): {NORTH} restrict" in text
-        assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
-        assert f": permitted, and written {when(each['work'][1]['at'])} by run run-1" in text
-        assert "a rule of the policy; its text: comity coalition show --full" in text
+async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
+    await released(house)
+    said = await told(house, "released")
+    assert (said["what"], said["name"], said["generation"]) == ("asset", f"{NORTH}/released", 1)
+    (each,) = said["intents"]
+    assert each["decision"]["outcome"] == "restrict"
+    assert [row["kind"] for row in each["work"]] == ["start", "actuation"]
+    assert each["work"][1]["record"] == said["actuation"]
+    text = (await asked(house, f"{NORTH}/released", "--full")).output
+    assert f"newest committed version known here is {said['actuation'][:16]}, generation 1" in text
+    assert "decided: restrict, " in text
+    assert f"by one vote (quorum 1): {NORTH} restrict" in text
+    assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
+    assert f": permitted, and written {when(each['work'][1]['at'])} by run run-1" in text
+    assert "a rule of the policy; its text: comity coalition show --full" in text
 
 
-async def test_an_asset_is_explained_by_its_part_of_a_decision(place: Path) -> None:
-    async with solo(place) as house:
-        outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
-        await submit(house, step("many", outputs=outputs))
-        refused = (await asked(house, "forbidden/x")).output
-        assert ": refused" in refused
-        assert "decided: refuse" in refused
-        assert "forbidden_class" in refused
-        permitted = (await asked(house, "plain/a")).output
-        assert "decided: execute" in permitted
-        assert "forbidden_class" not in permitted
+async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
+    outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "forbidden/x")]
+    await submit(house, step("many", outputs=outputs))
+    refused = (await asked(house, "forbidden/x")).output
+    assert ": refused" in refused
+    assert "decided: refuse" in refused
+    assert "forbidden_class" in refused
+    permitted = (await asked(house, "plain/a")).output
+    assert "decided: execute" in permitted
+    assert "forbidden_class" not in permitted
 
 
 async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
@@ -149,71 +152,70 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
 
-async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        await submit(house, step("patients", run="another-run", purpose="survival_study"))
-        wanted = {"run-1": ("run-1", {"released", "patients"}), "another": ("another-run", {"patients"})}
-        for named, (run, steps) in wanted.items():
-            said = await told(house, named)
-            assert (said["what"], said["name"]) == ("run", run)
-            assert {each["intent"]["step"] for each in said["intents"]} == steps
-        assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
+async def test_a_run_has_the_intent_of_each_step(house):
+    await released(house)
+    await submit(house, step("patients", run="another-run", purpose="survival_study"))
+    wanted = {"run-1": ("run-1", {"released", "patients"}), "another": ("another-run", {"patients"})}
+    for named, (run, steps) in wanted.items():
+        said = await told(house, named)
+        assert (said["what"], said["name"]) == ("run", run)
+        assert {each["intent"]["step"] for each in said["intents"]} == steps
+    assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
 
 
-async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        said = await told(house, "released")
-        (each,) = said["intents"]
-        intent = each["intent"]["intent"]
-        named = {
-            "intent": intent,
-            "permit": each["decision"]["decision"],
-            "ask": each["decision"]["ask"],
-            "vote": each["decision"]["votes"][0]["vote"],
-            "start": each["work"][0]["record"],
-            "actuation": each["work"][1]["record"],
-        }
-        for kind, record in named.items():
-            for text in (record, record[:10]):
-                found_here = await told(house, text)
-                assert (found_here["what"], found_here["name"]) == (kind, record)
-                assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
+async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes_nothing(house):
+    await released(house)
+    before = await house.ask(lambda client: client.intents(), "reader")
+    said = await told(house, "released")
+    (each,) = said["intents"]
+    intent = each["intent"]["intent"]
+    named = {
+        "intent": intent,
+        "permit": each["decision"]["decision"],
+        "ask": each["decision"]["ask"],
+        "vote": each["decision"]["votes"][0]["vote"],
+        "start": each["work"][0]["record"],
+        "actuation": each["work"][1]["record"],
+    }
+    for kind, record in named.items():
+        for text in (record, record[:10]):
+            found_here = await told(house, text)
+            assert (found_here["what"], found_here["name"]) == (kind, record)
+            assert [one["intent"]["intent"] for one in found_here["intents"]] == [intent]
+    for what in ("released", "run-1"):
+        await asked(house, what)
+    assert await house.ask(lambda client: client.intents(), "reader") == before
 
 
 @pytest.mark.quick
-async def test_the_steps_of_a_run_are_in_order(place: Path) -> None:
+async def test_the_steps_of_a_run_are_in_order(house):
     """Each reads what the one before has made, within one second."""
-    async with solo(place) as house:
-        names = [f"plain/{letter}" for letter in "dacb"]
-        for name, above in zip(names, [(), *((name,) for name in names)], strict=False):
-            await make(house, await submit(house, step(name, *above)), b"made")
-        said = (await told(house, "run-1"))["intents"]
-        assert [each["intent"]["step"] for each in said] == names
+    names = [f"plain/{letter}" for letter in "dacb"]
+    for name, above in zip(names, [(), *((name,) for name in names)], strict=False):
+        await make(house, await submit(house, step(name, *above)), b"made")
+    said = (await told(house, "run-1"))["intents"]
+    assert [each["intent"]["step"] for each in said] == names
 
 
-async def test_a_record_that_no_intent_is_behind_is_named(place: Path) -> None:
-    async with solo(place) as house:
-        credential = await equip(house, assets=("plain/**",))
-        refused = await asked(house, credential.id.hex(), status=1)
-        assert "is of kind credential, and this node holds no intent behind it" in refused.errors
-        assert f"comity record show {credential.id.hex()[:16]}" in refused.errors
+async def test_a_record_that_no_intent_is_behind_is_named(house):
+    credential = await equip(house, assets=("plain/**",))
+    refused = await asked(house, credential.id.hex(), status=1)
+    assert "is of kind credential, and this node holds no intent behind it" in refused.errors
+    assert f"comity record show {credential.id.hex()[:16]}" in refused.errors
 
 
-async def test_what_is_missing_stands_beside_its_code_and_what_to_do(place: Path) -> None:
-    async with solo(place) as house:
-        answer = await submit(house, step("guarded", wait_s=0.0))
-        assert answer.outcome == "defer"
-        said = await told(house, answer.intent[:8])
-        assert said["intents"][0]["intent"]["standing"] == "deferred"
-        assert said["intents"][0]["decision"] is None
-        assert said["codes"]["tier"][0]["who"]
-        text = (await asked(house, answer.intent)).output
-        assert ": deferred, something is missing" in text
-        assert "missing: an execution context of tier 1 or above [tier]" in text
-        assert "Run the step through `govern(defs)`" in text
-        assert "wanted: clinic-north.example/guarded" in text
+async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
+    answer = await submit(house, step("guarded", wait_s=0.0))
+    assert answer.outcome == "defer"
+    said = await told(house, answer.intent[:8])
+    assert said["intents"][0]["intent"]["standing"] == "deferred"
+    assert said["intents"][0]["decision"] is None
+    assert said["codes"]["tier"][0]["who"]
+    text = (await asked(house, answer.intent)).output
+    assert ": deferred, something is missing" in text
+    assert "missing: an execution context of tier 1 or above [tier]" in text
+    assert "Run the step through `govern(defs)`" in text
+    assert "wanted: clinic-north.example/guarded" in text
 
 
 @pytest.mark.quick
@@ -236,17 +238,16 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
             assert message in (await asked(house, answer.intent)).output
 
 
-async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None:
-    async with solo(place) as house:
-        await equip(house, assets=("other/**",))
-        answer = await submit(house, step("patients", purpose="survival_study"))
-        assert answer.outcome == "refuse"
-        text = (await asked(house, "patients")).output
-        assert text.startswith(f"{NORTH}/patients was refused: the credential of ")
-        assert "decided: refuse" in text
-        assert "its assets do not include clinic-north.example/patients [credential_bound]" in text
-        assert "Who can fix it: the issuer of the credential" in text
-        assert "comity credential issue" in text
+async def test_a_refusal_says_each_cause_with_what_mends_it(house):
+    await equip(house, assets=("other/**",))
+    answer = await submit(house, step("patients", purpose="survival_study"))
+    assert answer.outcome == "refuse"
+    text = (await asked(house, "patients")).output
+    assert text.startswith(f"{NORTH}/patients was refused: the credential of ")
+    assert "decided: refuse" in text
+    assert "its assets do not include clinic-north.example/patients [credential_bound]" in text
+    assert "Who can fix it: the issuer of the credential" in text
+    assert "comity credential issue" in text
 
 
 @pytest.mark.quick
@@ -260,70 +261,63 @@ def test_a_refusal_does_not_tell_anybody_to_approve_again(*, still_open: bool) -
     assert ("comity approve" in said.get()) == still_open
 
 
-async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
-    async with solo(place) as house:
-        answer = await submit(house, step("patients", purpose="survival_study"))
-        assert answer.outcome == "execute"
-        text = (await asked(house, "patients")).output
-        assert "no start under this permit is known here; it holds until" in text
-        (each,) = (await told(house, "patients"))["intents"]
-        expires = each["decision"]["expires"]
-        assert f": permitted, may start until {when(expires)}" in text
-        assert permit_use(each, expires) == f"but expired since {when(expires)}"
-        await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
-        text = (await asked(house, "patients", "--full")).output
-        assert "started: clinic-north.example/patients, attempt 1" in text
-        assert "no start under" not in text
-        assert ": permitted, and started " in text
-        assert "no result is recorded yet; if the run has ended, correct the error in its log" in text
-        await make(house, answer, b"a")
-        assert "no result" not in (await asked(house, "patients")).output
+async def test_a_permit_that_nothing_was_made_under(house):
+    answer = await submit(house, step("patients", purpose="survival_study"))
+    assert answer.outcome == "execute"
+    text = (await asked(house, "patients")).output
+    assert "no start under this permit is known here; it holds until" in text
+    (each,) = (await told(house, "patients"))["intents"]
+    expires = each["decision"]["expires"]
+    assert f": permitted, may start until {when(expires)}" in text
+    assert permit_use(each, expires) == f"but expired since {when(expires)}"
+    await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
+    text = (await asked(house, "patients", "--full")).output
+    assert "started: clinic-north.example/patients, attempt 1" in text
+    assert "no start under" not in text
+    assert ": permitted, and started " in text
+    assert "no result is recorded yet; if the run has ended, correct the error in its log" in text
+    await make(house, answer, b"a")
+    assert "no result" not in (await asked(house, "patients")).output
 
 
 @pytest.mark.quick
-async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
-        answer = await submit(house, step("released", "patients", purpose="survival_study"))
-        begin = StartForm(answer.intent, "released")
-        started = await house.ask(partial(NodeClient.start, form=begin))
-        assert "Do nothing: Comity leaves" in (await asked(house, "released", "--full")).output
-        words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
-        form = RefusalForm("run-1", "released", ["released"], words, ["obligation_column_missing"])
-        await house.ask(partial(NodeClient.refused, form=form))
-        for what in ("released", "run-1", answer.intent):
-            text = (await asked(house, what, "--full")).output
-            assert (
-                f"The step for {NORTH}/released failed after it was permitted: {words}."
-                in text.splitlines()[0]
-            )
-            assert (
-                f"  {words}\n    Who can fix it: the author of the asset; or the author of the policy."
-                in text
-            )
-            assert "no result is recorded: the step failed, for the reason above" in text
-            assert "Do nothing" not in text
-            assert "run the step again" not in text
-        (each,) = (await told(house, answer.intent))["intents"]
-        assert not failures_of(each, [])
-        why = [TermForm("check_failed")]
-        gone = DiscardForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
-        await house.ask(partial(NodeClient.discard, form=gone))
-        (each,) = (await told(house, answer.intent))["intents"]
-        assert failures_of(each, [])
+async def test_a_step_that_failed_is_told_only_what_mends_it(house):
+    await make(house, await submit(house, step("patients", purpose="survival_study")), b"a")
+    answer = await submit(house, step("released", "patients", purpose="survival_study"))
+    begin = StartForm(answer.intent, "released")
+    started = await house.ask(partial(NodeClient.start, form=begin))
+    assert "Do nothing: Comity leaves" in (await asked(house, "released", "--full")).output
+    words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
+    form = RefusalForm("run-1", "released", ["released"], words, ["obligation_column_missing"])
+    await house.ask(partial(NodeClient.refused, form=form))
+    for what in ("released", "run-1", answer.intent):
+        text = (await asked(house, what, "--full")).output
+        assert (
+            f"The step for {NORTH}/released failed after it was permitted: {words}." in text.splitlines()[0]
+        )
+        assert f"  {words}\n    Who can fix it: the author of the asset; or the author of the policy." in text
+        assert "no result is recorded: the step failed, for the reason above" in text
+        assert "Do nothing" not in text
+        assert "run the step again" not in text
+    (each,) = (await told(house, answer.intent))["intents"]
+    assert not failures_of(each, [])
+    why = [TermForm("check_failed")]
+    gone = DiscardForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
+    await house.ask(partial(NodeClient.discard, form=gone))
+    (each,) = (await told(house, answer.intent))["intents"]
+    assert failures_of(each, [])
 
 
 @pytest.mark.quick
-async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: Path) -> None:
-    async with solo(place) as house:
-        outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
-        answer = await submit(house, step("both", outputs=outputs))
-        first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
-        await house.ask(lambda client: client.start(StartForm(answer.intent, second.outputs[0].asset)))
-        await make(house, first, b"a")
-        assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
-        await make(house, second, b"b")
-        assert ": permitted, and written 2" in (await asked(house, answer.intent)).output
+async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
+    outputs = [OutputForm(name, media_type="text/csv") for name in ("plain/a", "plain/b")]
+    answer = await submit(house, step("both", outputs=outputs))
+    first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
+    await house.ask(lambda client: client.start(StartForm(answer.intent, second.outputs[0].asset)))
+    await make(house, first, b"a")
+    assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
+    await make(house, second, b"b")
+    assert ": permitted, and written 2" in (await asked(house, answer.intent)).output
 
 
 async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -371,22 +365,19 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         assert f"by 3 votes (quorum 1): {NORTH} execute, 2 not held here" in text
 
 
-async def test_of_several_partitions_one_is_named(place: Path) -> None:
-    async with solo(place) as house:
-        for key in ("2026-01-01", "2026-01-02"):
-            form = step(
-                "plain/day", outputs=[OutputForm("plain/day", key)], run=f"run-{key}", context=CONTEXT
-            )
-            answer = await submit(house, form)
-            assert answer.outcome == "execute"
-            await make_partition(house, answer.intent, key)
-        several = await asked(house, "plain/day", status=1)
-        assert "has 2 partitions here" in several.errors
-        assert "plain/day@2026-01-01" in several.errors
-        one = await told(house, "plain/day@2026-01-02")
-        assert (one["partition"], len(one["intents"])) == ("2026-01-02", 1)
-        none = await told(house, "plain/day@2026-01-03")
-        assert (none["actuation"], none["intents"]) == ("", [])
+async def test_of_several_partitions_one_is_named(house):
+    for key in ("2026-01-01", "2026-01-02"):
+        form = step("plain/day", outputs=[OutputForm("plain/day", key)], run=f"run-{key}", context=CONTEXT)
+        answer = await submit(house, form)
+        assert answer.outcome == "execute"
+        await make_partition(house, answer.intent, key)
+    several = await asked(house, "plain/day", status=1)
+    assert "has 2 partitions here" in several.errors
+    assert "plain/day@2026-01-01" in several.errors
+    one = await told(house, "plain/day@2026-01-02")
+    assert (one["partition"], len(one["intents"])) == ("2026-01-02", 1)
+    none = await told(house, "plain/day@2026-01-03")
+    assert (none["actuation"], none["intents"]) == ("", [])
 
 
 async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
@@ -398,35 +389,33 @@ async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
 
 
 @pytest.mark.quick
-async def test_an_asset_that_nobody_asked_for_says_how_to_try(place: Path) -> None:
-    async with solo(place) as house:
-        text = (await asked(house, "released")).output
-        assert "is governed, but this node knows no request for it" in text
-        assert "comity intent explain --asset released\n" in text
-        of_day = (await asked(house, "released@2026-01-31")).output
-        assert "comity intent explain --asset released@2026-01-31\n" in of_day
+async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
+    text = (await asked(house, "released")).output
+    assert "is governed, but this node knows no request for it" in text
+    assert "comity intent explain --asset released\n" in text
+    of_day = (await asked(house, "released@2026-01-31")).output
+    assert "comity intent explain --asset released@2026-01-31\n" in of_day
 
 
 @pytest.mark.quick
-async def test_what_is_not_found_names_the_nearest(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
-        refused = await asked(house, "patinets", status=1)
-        assert "no run, asset or id 'patinets' is known here" in refused.errors
-        assert "If it is an asset, it is ungoverned" in refused.errors.splitlines()[0]
-        assert "similar names: patients" in refused.errors
-        assert (await told(house, "patinets", status=1))["error"]["code"] == "not_found"
-        # Rules that speak of every name do not make an asset of a run.
-        unasked = await asked(house, "4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11", status=1)
-        assert "no intent of run 4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11 is known here" in unasked.errors
-        assert "refused before it could ask" in " ".join(unasked.errors.split())
-        # Not an asset, although rules speak of every name.
-        gone = await asked(house, "0f" * 32, status=1)
-        assert "this node holds no record with the id 0f0f" in " ".join(gone.errors.split())
-        # Typed in an encoding of old: no text.
-        assert (await told(house, "Pati\udcebnten", status=1))["error"]["code"] == "not_found"
-        nothing = await asked(house, "x" * 2_000, status=2)
-        assert "a name has to have 1 to 1024 bytes" in nothing.errors
+async def test_what_is_not_found_names_the_nearest(house):
+    await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
+    refused = await asked(house, "patinets", status=1)
+    assert "no run, asset or id 'patinets' is known here" in refused.errors
+    assert "If it is an asset, it is ungoverned" in refused.errors.splitlines()[0]
+    assert "similar names: patients" in refused.errors
+    assert (await told(house, "patinets", status=1))["error"]["code"] == "not_found"
+    # Rules that speak of every name do not make an asset of a run.
+    unasked = await asked(house, "4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11", status=1)
+    assert "no intent of run 4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11 is known here" in unasked.errors
+    assert "refused before it could ask" in " ".join(unasked.errors.split())
+    # Not an asset, although rules speak of every name.
+    gone = await asked(house, "0f" * 32, status=1)
+    assert "this node holds no record with the id 0f0f" in " ".join(gone.errors.split())
+    # Typed in an encoding of old: no text.
+    assert (await told(house, "Pati\udcebnten", status=1))["error"]["code"] == "not_found"
+    nothing = await asked(house, "x" * 2_000, status=2)
+    assert "a name has to have 1 to 1024 bytes" in nothing.errors
 
 
 async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path) -> None:
@@ -458,65 +447,53 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
 
 
 @pytest.mark.quick
-async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None:
+async def test_a_marked_version_is_told_as_lineage_tells_it(house):
     """What it was made from was found wrong; and the credential under which it was made was taken back."""
-    async with solo(place) as house:
-        await make(house, await submit(house, step("plain/a")), b"a")
-        answer = await submit(house, step("plain/b", "plain/a", run="run-2"))
-        await make(house, answer, b"b")
-        assert "tainted" not in (await asked(house, "plain/b")).output
-        failed = VerificationForm("plain/a", "failed", checks=[TermForm("row_count_wrong")])
-        await house.ask(lambda client: client.verify_version(failed), "operator")
-        credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
-        revoke = partial(comity, "credential", "revoke", credential, "--home", house.home.path)
-        await trio.to_thread.run_sync(revoke)
-        with trio.fail_after(30):
-            while len((await told(house, "plain/b"))["marks"]) < 2:
-                pass
-        show = partial(comity, "lineage", "show", "plain/b", "--home", house.home.path)
-        shown = (await trio.to_thread.run_sync(show)).output.split(f"{NORTH}/plain/a ")[0]
-        marks = {line.strip() for line in shown.splitlines() if "tainted: " in line}
-        assert len(marks) == 2
-        for what in ("plain/b", "run-2", answer.intent):
-            lines = [line.strip() for line in (await asked(house, what)).output.splitlines()]
-            assert [lines.count(mark) for mark in marks] == [1, 1]
+    await make(house, await submit(house, step("plain/a")), b"a")
+    answer = await submit(house, step("plain/b", "plain/a", run="run-2"))
+    await make(house, answer, b"b")
+    assert "tainted" not in (await asked(house, "plain/b")).output
+    failed = VerificationForm("plain/a", "failed", checks=[TermForm("row_count_wrong")])
+    await house.ask(lambda client: client.verify_version(failed), "operator")
+    credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
+    revoke = partial(comity, "credential", "revoke", credential, "--home", house.home.path)
+    await trio.to_thread.run_sync(revoke)
+    with trio.fail_after(30):
+        while len((await told(house, "plain/b"))["marks"]) < 2:
+            pass
+    show = partial(comity, "lineage", "show", "plain/b", "--home", house.home.path)
+    shown = (await trio.to_thread.run_sync(show)).output.split(f"{NORTH}/plain/a ")[0]
+    marks = {line.strip() for line in shown.splitlines() if "tainted: " in line}
+    assert len(marks) == 2
+    for what in ("plain/b", "run-2", answer.intent):
+        lines = [line.strip() for line in (await asked(house, what)).output.splitlines()]
+        assert [lines.count(mark) for mark in marks] == [1, 1]
 
 
-async def test_nothing_is_changed_by_asking_why(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        before = await house.ask(lambda client: client.intents(), "reader")
-        for what in ("released", "run-1"):
-            await asked(house, what)
-        assert await house.ask(lambda client: client.intents(), "reader") == before
-
-
-async def test_a_refusal_names_the_input_and_the_check_that_caused_it(place: Path) -> None:
-    async with solo(place) as house:
-        await make(house, await submit(house, step("plain/a")), b"a")
-        made = (await told(house, "plain/a"))["actuation"]
-        failed = CheckForm("plain/a", made, "row_count", passed=False)
-        assert (await house.ask(lambda client: client.check(failed))).counts
-        refused = await submit(house, step("plain/b", "plain/a", run="run-2"))
-        (cause,) = refused.causes
-        assert cause.parameters == {
-            "member": NORTH, "asset": f"{NORTH}/plain/a", "generation": 1, "check": "row_count",
-        }  # fmt: skip
-        text = (await asked(house, "run-2")).output
-        assert f"reported a failed check ({NORTH}/plain/a, generation 1, check row_count)" in text
-        assert f"comity lineage show {NORTH}/plain/a\n" in text
-        assert "ASSET" not in text
-        listed = await trio.to_thread.run_sync(
-            lambda: comity("verification", "list", "plain/a", "--home", house.home.path)
-        )
-        assert "asset_check row_count" in listed.output
+async def test_a_refusal_names_the_input_and_the_check_that_caused_it(house):
+    await make(house, await submit(house, step("plain/a")), b"a")
+    made = (await told(house, "plain/a"))["actuation"]
+    failed = CheckForm("plain/a", made, "row_count", passed=False)
+    assert (await house.ask(lambda client: client.check(failed))).counts
+    refused = await submit(house, step("plain/b", "plain/a", run="run-2"))
+    (cause,) = refused.causes
+    assert cause.parameters == {
+        "member": NORTH, "asset": f"{NORTH}/plain/a", "generation": 1, "check": "row_count",
+    }  # fmt: skip
+    text = (await asked(house, "run-2")).output
+    assert f"reported a failed check ({NORTH}/plain/a, generation 1, check row_count)" in text
+    assert f"comity lineage show {NORTH}/plain/a\n" in text
+    assert "ASSET" not in text
+    listed = await trio.to_thread.run_sync(
+        lambda: comity("verification", "list", "plain/a", "--home", house.home.path)
+    )
+    assert "asset_check row_count" in listed.output
 
 
 @pytest.mark.quick
-async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(place: Path) -> None:
-    async with solo(place) as house:
-        await released(house)
-        await submit(house, step("copied", "released"))
-        text = (await asked(house, "copied")).output
-        assert f"No policy names it. It is classed released because its input {NORTH}/released is." in text
-        assert "is not governed" not in text
+async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(house):
+    await released(house)
+    await submit(house, step("copied", "released"))
+    text = (await asked(house, "copied")).output
+    assert f"No policy names it. It is classed released because its input {NORTH}/released is." in text
+    assert "is not governed" not in text

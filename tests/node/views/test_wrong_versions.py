@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import trio
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.forms import CheckForm
@@ -21,12 +20,7 @@ from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, World
 from wrong_versions import A, B, C, chain, head, marks, say, state
 
 
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
-
-
-async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autojump: object) -> None:
+async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autojump_clock) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
         north, institute, south = nodes[NORTH], nodes[INSTITUTE], nodes[SOUTH]
@@ -75,7 +69,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
 
 
 @pytest.mark.slow
-async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump: object) -> None:
+async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -107,7 +101,7 @@ async def mark(
     return record.id
 
 
-async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(autojump: object) -> None:
+async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(autojump_clock) -> None:
     world = World(FOUR)
     async with running(world) as nodes:
         north, south = nodes[NORTH], nodes[SOUTH]
@@ -120,7 +114,7 @@ async def test_a_mark_that_does_not_count_or_was_taken_back_is_told_to_nobody(au
         assert own_wrong(north.core) == []
 
 
-async def test_who_has_no_say_hides_no_mark(autojump: object, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_has_no_say_hides_no_mark(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither by speaking against the mark, nor by more marks than anybody looks at."""
     monkeypatch.setattr(invalidated_versions, "LOOKED_AT_MAX", 4)
     world = World(FOUR)
@@ -136,9 +130,7 @@ async def test_who_has_no_say_hides_no_mark(autojump: object, monkeypatch: pytes
         assert [each.state for each in own_wrong(north.core)] == ["marked"]
 
 
-async def test_praise_pushes_out_nothing_that_counts(
-    autojump: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_praise_pushes_out_nothing_that_counts(autojump_clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(version_reports, "SAID_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
