@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import dagster as dg
@@ -78,6 +79,16 @@ def renamed(table):
     return table[table.days > 0].rename(columns={"email": "contact"}).reset_index(drop=True)
 
 
+def with_copy(table):
+    return table.assign(contact=table.email)
+
+
+def in_lake(name, **options):
+    deltalake = pytest.importorskip("deltalake")
+    append = partial(deltalake.write_deltalake, "lake", mode="append")
+    return comity.Asset(name, load=lambda: deltalake.DeltaTable("lake"), save=append, **options)
+
+
 def export(asset, change=renamed, source="patients", **options):
     with comity.step(inputs=[source], outputs=[asset], **_CODE | options) as step:
         step.write(getattr(asset, "name", asset), change(step.read(source)))
@@ -149,12 +160,7 @@ def test_an_empty_table_has_the_copies_of_the_run_before(asset):
 @pytest.mark.mostly_slow(2)
 @pytest.mark.parametrize(("name", "columns"), [("out/lake", None), ("out/pond", ["contact", "days"])])
 def test_an_old_copy_in_a_lake_passes_neither_an_empty_append_nor_pruning(north, name, columns):
-    deltalake = pytest.importorskip("deltalake")
-
-    def append(table):
-        deltalake.write_deltalake("lake", table, mode="append")
-
-    asset = comity.Asset(name, columns=columns, load=lambda: deltalake.DeltaTable("lake"), save=append)
+    asset = in_lake(name, columns=columns)
     make(asset, renamed(PEOPLE))
     for rows in (40, 0):
         with pytest.raises(comity.StepRefused, match="contact"):
@@ -205,17 +211,14 @@ def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, 
 
 
 def test_a_copy_is_replaced_like_its_source(north):
-    for change in (renamed, lambda table: table.assign(contact=table.email)):
+    for change in (renamed, with_copy):
         export("own/by_name", change)
         assert set(stored("own/by_name").contact) == {"hidden"}
     assert "was masked" in north.says("why", "own/by_name.contact")
     export("own/by_name")
     assert f"has no column email. {WORDS}" in north.says("why", "own/by_name.email")
     verified(north, "own/by_name")
-    export(
-        comity.Asset("own/by_class", columns=["email", "contact"]),
-        lambda table: table.assign(contact=table.email),
-    )
+    export(comity.Asset("own/by_class", columns=["email", "contact"]), with_copy)
     table = stored("own/by_class")
     assert table.contact.equals(table.email)
     assert table.contact.str.startswith("p_").all()
@@ -315,26 +318,15 @@ def test_a_command_is_compared_with_its_input_file(north):
     Path("first.toml").write_text(f'step = "first"\n{table("outputs.a", "patients", "a")}format = "csv"')
     plan = f'step = "next"\n{table("inputs.a", "patients", "a")}{table("outputs.b", "out/command", "b")}format = "csv"'
     Path("next.toml").write_text(plan)
-    command_line.comity(
-        "exec",
-        "--home",
-        north.home,
-        "--intent",
-        "first.toml",
-        "--",
-        "sh",
-        "-c",
-        'cp rows.txt "$COMITY_OUTPUT_A"',
-    )
-    command_line.comity("exec", "--home", north.home, "--intent", "next.toml", "--", "sh", "copy.sh")
+    run = partial(command_line.comity, "exec", "--home", north.home, "--intent")
+    run("first.toml", "--", "sh", "-c", 'cp rows.txt "$COMITY_OUTPUT_A"')
+    run("next.toml", "--", "sh", "copy.sh")
     assert list(pd.read_csv("b.csv")) == ["days"]
     assert WORDS in north.says("why", "out/command")
     Path("copy.sh").write_text(
         '(echo contact; seq -f "note %g" 30; echo p1@mail.example) > "$COMITY_OUTPUT_B"'
     )
-    refusal = command_line.comity(
-        "exec", "--home", north.home, "--intent", "next.toml", "--", "sh", "copy.sh", status=1
-    )
+    refusal = run("next.toml", "--", "sh", "copy.sh", status=1)
     assert "holds some values" in refusal.output + refusal.errors
     assert "not started" not in refusal.output + refusal.errors
 
@@ -406,13 +398,8 @@ def test_pseudonyms_by_class_are_not_hashed_again(is_own):
 
 @pytest.mark.quick
 def test_a_class_is_masked_in_a_lake(north):
-    deltalake = pytest.importorskip("deltalake")
-
-    def append(table):
-        deltalake.write_deltalake("lake", table, mode="append")
-
     for _ in range(2):
-        export(comity.Asset("own/open_lake", load=lambda: deltalake.DeltaTable("lake"), save=append))
+        export(in_lake("own/open_lake"))
     assert set(pd.read_parquet("lake").contact) == {"not shown"}
     north.says("node", "prune", "--snapshots", "lake", "--asset", "own/open_lake")
 
@@ -524,7 +511,7 @@ def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
 
 @pytest.mark.usefixtures("north")
 def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_earlier_step():
-    export("own/twice", lambda table: table.assign(contact=table.email))
+    export("own/twice", with_copy)
     copy("own/twice", "own/by_name")
     assert set(stored("own/by_name").contact) == {"hidden"}
     export("out/filled")
@@ -538,16 +525,11 @@ def test_a_known_copy_survives_a_filled_gap_and_a_mask_reaches_the_copy_of_an_ea
     ("rule", "sources"), [("", {}), ("", {"contact": ["email"]}), ("fixed(columns=email)", {})]
 )
 def test_pruning_finds_a_copy_that_a_later_policy_withholds(rule, sources, tmp_path, monkeypatch):
-    deltalake = pytest.importorskip("deltalake")
     with studies() as here:
         north = here.member(NORTH)
         here.found("home", [north], policy(ENTRIES), NO_NAMES)
         working_at(north, tmp_path, monkeypatch)
-        place = {
-            "load": lambda: deltalake.DeltaTable("lake"),
-            "save": lambda table: deltalake.write_deltalake("lake", table),
-        }
-        export(comity.Asset("own/lake", sources=sources, **place))
+        export(in_lake("own/lake", sources=sources))
         pruning = ("node", "prune", "--snapshots", "lake", "--asset", "own/lake")
         north.says(*pruning)
         if rule:

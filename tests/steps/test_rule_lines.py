@@ -53,6 +53,7 @@ data_class = "internal"
 pattern = "*/**"
 data_class = "internal"
 """
+WITH_RULES = 'rules = "policy.cedar"\n' + POLICY
 USUAL = {name: list(PEOPLE[name]) for name in ("Fälle 2024", "ward", "gone")}
 MASK = 'mask = { email = "hidden" }'
 
@@ -61,6 +62,11 @@ def write(export="", patients="", text=POLICY):
     Path("comity").mkdir(exist_ok=True)
     Path("comity/policy.toml").write_text(text.format(export, patients))
     return Path("comity/policy.toml")
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
@@ -79,8 +85,7 @@ def reader(running):
 
 
 @pytest.fixture
-def north(running, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def north(running, monkeypatch):
     monkeypatch.setenv("COMITY_HOME", str(running.home))
     Path("data").symlink_to(running.home / "data")
     publish(running)
@@ -188,16 +193,14 @@ def test_a_filter_holds_for_an_agent_at_once(north, reader, pattern):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("when", ['principal.kind == "agent"', 'resource.asset.name like "*/_extracts/*"'])
-def test_a_line_takes_no_column_from_a_rule_for_agents(when, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    text = 'rules = "policy.cedar"\n' + POLICY
+def test_a_line_takes_no_column_from_a_rule_for_agents(when):
     for_agents = PERSONAL_RULE.replace("personal-stays", "agents").replace("when {", f"when {{ {when} &&")
-    write(MASK, text=text).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + for_agents)
+    write(MASK, text=WITH_RULES).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + for_agents)
     for name in ("patient_id", "class:personal"):
         with pytest.raises(ConfigError, match="the rule agents would no longer"):
-            read_policy(write(f'pseudonymize = ["{name}"]', text=text))
+            read_policy(write(f'pseudonymize = ["{name}"]', text=WITH_RULES))
     for line in (MASK, 'pseudonymize = ["patient_id"]\ncolumn_classes = { plain = ["patient_id"] }'):
-        read_policy(write(line, text=text))
+        read_policy(write(line, text=WITH_RULES))
 
 
 def test_a_line_reaches_its_ninth_value_and_no_asset_of_an_earlier_entry(north):
@@ -345,14 +348,18 @@ def test_a_mistake_publishes_nothing(north):
     assert exported() == USUAL
 
 
-def test_only_a_finer_generalization_needs_a_yes(north):
+def test_only_a_finer_generalization_or_a_weaker_threshold_needs_a_yes(north):
     for line, status in (("month", 0), ("year", 0), ("month", 2)):
         write(f'generalize = {{ admitted = "{line}" }}')
+        north.says("policy", "publish", status=status)
+    publish(north)
+    for size, status in ((2, 0), (3, 0), ('3, distinct = "patient_id"', 0), (3, 2)):
+        write(f'min_group = {{ by = "ward", size = {size} }}')
         north.says("policy", "publish", status=status)
 
 
 def test_only_a_wider_permit_needs_a_yes(north):
-    rules = write(text='rules = "policy.cedar"\n' + POLICY).with_suffix(".cedar")
+    rules = write(text=WITH_RULES).with_suffix(".cedar")
     narrow = BASE.replace("Asset);", 'Asset) when { context.purpose == "study" };')
     rules.write_text(narrow + PERSONAL_RULE)
     north.says("policy", "publish")
@@ -362,19 +369,11 @@ def test_only_a_wider_permit_needs_a_yes(north):
 
 def test_the_log_calls_no_dropped_column_masked(north, caplog):
     masks = on("export", '@mode("restrict") @reason("masked") @obliges("fixed(columns=email|ward, value=x)")')
-    write(text='rules = "policy.cedar"\n' + POLICY).with_suffix(".cedar").write_text(
-        BASE + PERSONAL_RULE + masks
-    )
+    write(text=WITH_RULES).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + masks)
     north.says("policy", "publish")
     with caplog.at_level("INFO", "comity"):
         exported()
     assert "asks to replace ward by x" in caplog.text
-
-
-def test_only_a_weaker_threshold_needs_a_yes(north):
-    for size, status in ((2, 0), (3, 0), ('3, distinct = "patient_id"', 0), (3, 2)):
-        write(f'min_group = {{ by = "ward", size = {size} }}')
-        north.says("policy", "publish", status=status)
 
 
 @pytest.mark.quick
@@ -394,15 +393,13 @@ def test_only_a_weaker_threshold_needs_a_yes(north):
         ('pseudonymize = ["birthday"]', "birthday"),
     ],
 )
-def test_an_error_names_its_line(line, words, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_an_error_names_its_line(line, words):
     with pytest.raises(ConfigError, match=rf"policy.toml\D+8\b.*{words}"):
         read_policy(write(line))
 
 
 @pytest.mark.quick
-def test_the_lint_names_a_line_only_for_its_own_entry(running, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_the_lint_names_a_line_only_for_its_own_entry(running):
     file = write(MASK, text=POLICY.replace("internal", "outgoing"))
     assert [row["pattern"] for row in running.comity("policy", "lint", file)["obligations"]] == ["*/export"]
 
@@ -425,12 +422,11 @@ def test_a_condition_misses_no_asset_of_its_pattern_and_excludes_no_other():
 
 
 @pytest.mark.quick
-def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(tmp_path, monkeypatch):
+def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(monkeypatch):
     with studies() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         here.found("home", [north], policy({"*/**": "internal"}))
         here.found("study", [north, institute], policy({"*/shared": "internal"}))
-        monkeypatch.chdir(tmp_path)
         monkeypatch.setenv("COMITY_HOME", str(north.home))
         assert publish(north, MASK)["coalition"] == "home"
         assert "for your own coalition" in north.says("policy", "publish", "--coalition", "study", status=2)
@@ -446,11 +442,10 @@ def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(
 
 
 @pytest.mark.quick
-def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade(tmp_path, monkeypatch):
+def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade():
     with studies() as here, founding_in(Edition.FOURTH):
         north = here.member(NORTH)
         here.found("home", [north], policy({"*/**": "internal"}))
-        monkeypatch.chdir(tmp_path)
         publish(north, 'mask = { ward = "x" }\ndrop = ["gone"]')
         write(MASK)
         assert "comity coalition upgrade" in north.says("policy", "publish", "--yes", status=2)
@@ -468,8 +463,7 @@ def test_the_commands_have_the_words_of_the_manual(north):
 
 
 @pytest.mark.quick
-def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables():
     founding = Founding.of("study", ["export"], "research", [], None)
     assert founding.keep_files() is None
     write()

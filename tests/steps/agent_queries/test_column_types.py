@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from dataclasses import replace
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -28,6 +29,7 @@ from comity.steps.tables.arrow import arrow_table, table_bytes
 from comity.steps.tables.data_frames import kind_of, with_kind
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from permits import permit_of
 from studies import studies
 
 ALL = PermittedOutput("a.example/t", "", "execute", [], True, [])
@@ -185,7 +187,7 @@ def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
 
 @pytest.mark.slow
 def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_path: Path) -> None:
-    without_name = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
+    without_name = permit_of(ALL.asset, ["x"], [])
     extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
     assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
     with pytest.raises(duckdb.Error, match=r"'x' cannot be queried: .* one order"):
@@ -202,9 +204,7 @@ def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: An
 def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> None:
     flagged = [TermForm("without_flagged", {"column": "gone"})]
     table = risks(*RISKS).assign(gone=[False, True, False])
-    extract = Extract(
-        tmp_path, table, permitted=PermittedOutput("a.example/t", "", "restrict", [], True, flagged)
-    )
+    extract = Extract(tmp_path, table, permitted=permit_of(ALL.asset, [], flagged))
     assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
     assert extract.answer("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
     assert extract.made("SELECT x FROM t WHERE x = 'low'")["x"].combine_chunks().dictionary.to_pylist() == [
@@ -214,7 +214,7 @@ def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> 
 
 def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
     terms, values = [TermForm("pseudonym", {"column": "x", "key": "own"})], PermitValues({"own": bytes(32)})
-    permitted = PermittedOutput("a.example/t", "", "restrict", [], True, terms, values=values)
+    permitted = permit_of(ALL.asset, [], terms, values=values)
     extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
     assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
 
@@ -223,9 +223,7 @@ def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
 @pytest.mark.parametrize(("listed", "served"), [(["id", "n"], ["id", "n"]), (["n"], ["n"]), ([], ["n"])])
 def test_a_named_index_is_a_column_if_the_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
     frame = pd.DataFrame({"id": [4711], "n": [7]}).set_index("id")
-    extract = Extract(
-        tmp_path, frame, permitted=PermittedOutput("a.example/t", "", "execute", listed, True, [])
-    )
+    extract = Extract(tmp_path, frame, permitted=replace(ALL, columns=listed))
     assert [name for name, _ in extract.answer("FROM t", rows=1)["columns"]] == served
 
 

@@ -132,7 +132,6 @@ class Warehouse:
     """Two runs of the project, and the tables that they left."""
 
     kind: str
-    schema: str
     first: GovernedRun
     second: GovernedRun
     connection: Any
@@ -141,6 +140,11 @@ class Warehouse:
         cursor = self.connection.cursor()
         cursor.execute(sql)
         return [tuple(row) for row in cursor.fetchall()]
+
+    def error(self, model: str) -> str:
+        status, message = self.first.results[f"model.shop.{model}"]
+        assert status == "error"
+        return message
 
     def columns(self, table: str) -> list[str]:
         cursor = self.connection.cursor()
@@ -156,19 +160,9 @@ def database(kind: str, folder: Any) -> Iterator[tuple[dict[str, Any], Any]]:
         yield {"type": "duckdb", "path": path, "threads": 4}, lambda: duckdb.connect(path)
         return
     with postgresql("UTC") as url:
-        host = url.partition("host=")[2]
-        target = {
-            "type": "postgres",
-            "host": host,
-            "port": 5432,
-            "user": "comity",
-            "password": "-",
-            "dbname": "postgres",
-        }
-        yield (
-            {**target, "schema": "main", "threads": 4},
-            lambda: psycopg2.connect(host=host, user="comity", dbname="postgres"),
-        )
+        login = {"host": url.partition("host=")[2], "user": "comity", "dbname": "postgres"}
+        target = {"type": "postgres", "port": 5432, "password": "-", "schema": "main", "threads": 4}
+        yield target | login, lambda: psycopg2.connect(**login)
 
 
 @pytest.fixture(scope="module", params=["duckdb", "postgres"])
@@ -196,16 +190,14 @@ def warehouse(
         selected = [name.rpartition(".")[2] for name in SECOND]
         second = GovernedRun(project, "build", "--select", *selected, models=SECOND)
         connection = connect()
-        yield Warehouse(request.param, "main", first, second, connection)
+        yield Warehouse(request.param, first, second, connection)
         connection.close()
 
 
 def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.visits"]
-    cursor = warehouse.connection.cursor()
-    cursor.execute("select * from main.visits")
-    names = [column[0] for column in cursor.description]
-    frame = pd.DataFrame.from_records(cursor.fetchall(), columns=names, coerce_float=True)
+    rows, names = warehouse.rows("select * from main.visits"), warehouse.columns("main.visits")
+    frame = pd.DataFrame.from_records(rows, columns=names, coerce_float=True)
     expected = content_digest(frame)
     assert (built.digest, built.rows, built.bound_by) == (expected.digest, 12, "table")
     assert built.columns == ["id", "region", "name", "amount"]
@@ -235,9 +227,7 @@ def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
 def test_a_model_that_reads_a_withheld_column_names_the_permit_that_withholds_it(
     warehouse: Warehouse,
 ) -> None:
-    status, message = warehouse.first.results["model.shop.reads_named"]
-    assert status == "error"
-    assert "the permit of clinic/it withholds 'name'" in message
+    assert "the permit of clinic/it withholds 'name'" in warehouse.error("reads_named")
 
 
 def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
@@ -249,9 +239,7 @@ def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
 def test_a_contract_keeps_the_shape_without_withheld_values(warehouse: Warehouse) -> None:
     assert warehouse.rows("select id, name from main.promised") == [(1, None)]
     assert warehouse.first.built["model.shop.promised"].columns == ["id"]
-    status, message = warehouse.first.results["model.shop.strict"]
-    assert status == "error"
-    assert "the permit of clinic/it withholds 'name'" in message
+    assert "the permit of clinic/it withholds 'name'" in warehouse.error("strict")
 
 
 def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Warehouse) -> None:
@@ -273,9 +261,7 @@ def test_small_groups_and_low_numbers_are_never_built(warehouse: Warehouse) -> N
 
 def test_an_unknown_obligation_refuses_the_model_and_skips_those_below(warehouse: Warehouse) -> None:
     assert warehouse.first.built["model.shop.unknown"].problem.code == "restriction_not_enforceable"
-    status, message = warehouse.first.results["model.shop.unknown"]
-    assert status == "error"
-    assert "only_on_sundays" in message
+    assert "only_on_sundays" in warehouse.error("unknown")
     assert warehouse.first.results["model.shop.below_unknown"][0] == "skipped"
     assert "model.shop.below_unknown" not in warehouse.first.built
 
@@ -288,9 +274,7 @@ def test_models_that_are_left_out_take_everything_below_them_along(warehouse: Wa
 
 
 def test_a_model_that_nobody_has_asked_for_is_not_built(warehouse: Warehouse) -> None:
-    status, message = warehouse.first.results["model.shop.unasked"]
-    assert status == "error"
-    assert "context=context" in message
+    assert "context=context" in warehouse.error("unasked")
     assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'unasked'")
 
 

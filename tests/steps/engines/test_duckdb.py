@@ -47,6 +47,11 @@ def write(connection, sql, permit=ALL, name="t"):
         return publish(target, comity.Query(sql), permit, {"": {}}).contents[""]
 
 
+def fails(kind, message, *arguments):
+    with pytest.raises(kind, match=message):
+        write(*arguments)
+
+
 def rows(db, name="t"):
     return db.execute(f"from {name} order by all").fetchall()
 
@@ -101,8 +106,7 @@ def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
 @pytest.mark.quick
 def test_an_open_transaction_is_refused_and_stays_usable(db):
     db.execute("begin; create table own as select 1")
-    with pytest.raises(EngineFailedError, match="open transaction: commit it first"):
-        write(db, "select 1 as id")
+    fails(EngineFailedError, "open transaction: commit it first", db, "select 1 as id")
     db.execute("commit")
     assert db.execute("show tables").fetchall() == [("own",)]
 
@@ -139,16 +143,14 @@ def test_a_table_later_in_the_search_path_is_found(db):
 def test_a_temporary_table_cannot_stand_for_the_table(db):
     write(db, "select 1 as id")
     db.execute("create temporary table t as select 2 as id")
-    with pytest.raises(EngineFailedError, match="may mean a temporary table"):
-        write(db, "select 3 as id")
+    fails(EngineFailedError, "may mean a temporary table", db, "select 3 as id")
 
 
 def test_keys_and_indexes_stay_and_hold(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
         write(db, f"select * from ({sql}) given (id, v)")
-    with pytest.raises(EngineFailedError, match="stays as it was"):
-        write(db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
+    fails(EngineFailedError, "stays as it was", db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
     assert rows(db) == [(1, "b"), (2, "a")]
 
 
@@ -158,8 +160,12 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     for _ in range(2):
         write(db, "select * replace (id + (select count(*) from t)::int as id) from t")
     assert rows(db) == [(5, 7), (6, 5)]
-    with pytest.raises(EngineFailedError, match="stays as it was"):
-        write(db, "select * replace (if(id = 6, error('no'), id) as id) from t")
+    fails(
+        EngineFailedError,
+        "stays as it was",
+        db,
+        "select * replace (if(id = 6, error('no'), id) as id) from t",
+    )
     assert rows(db) == [(5, 7), (6, 5)]
 
 
@@ -178,8 +184,7 @@ def test_writers_of_an_empty_table_take_turns(db):
 def test_a_table_with_a_trigger_is_refused(db):
     db.execute("create table t (id int); create table log (id int)")
     db.execute("create trigger noting after delete on t for each statement insert into log values (1)")
-    with pytest.raises(UnwritableError, match="it has the trigger noting"):
-        write(db, "select 1 as id")
+    fails(UnwritableError, "it has the trigger noting", db, "select 1 as id")
 
 
 def test_a_read_only_file_is_verified_and_not_written(tmp_path):
@@ -187,22 +192,19 @@ def test_a_read_only_file_is_verified_and_not_written(tmp_path):
     written = write(lambda: duckdb.connect(file), "select 1 as id")
     with duckdb.connect(file, read_only=True) as db, opened(comity.Table("t", db), "t") as target:
         assert recorded_content(target, {}, written.media_type).digest == written.digest
-        with pytest.raises(UnwritableError, match="read-only"):
-            write(db, "select 2 as id")
+        fails(UnwritableError, "read-only", db, "select 2 as id")
 
 
 @pytest.mark.parametrize("second", ["email", "EMAIL"])
 def test_two_columns_with_one_name_are_refused(db, second):
-    with pytest.raises(UnwritableError, match="a name of its own"):
-        write(db, f"select 'a' as email, 'b' as {second}")
+    fails(UnwritableError, "a name of its own", db, f"select 'a' as email, 'b' as {second}")
 
 
 @pytest.mark.quick
 def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
     write(db, "select * from (select 1 as id, 'a' as v, 'a' as v)", ONLY_ID, name="listed")
     assert rows(db, "listed") == [(1,)]
-    with pytest.raises(UnwritableError, match="may be a copy"):
-        write(db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
+    fails(UnwritableError, "may be a copy", db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
 
 
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
@@ -220,8 +222,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
 @pytest.mark.quick
 def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
-    with pytest.raises(UnwritableError, match="lists values"):
-        write(db, "select 1 as id, 'a' as v", ONLY_ID)
+    fails(UnwritableError, "lists values", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="lists values"):
         require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
 
@@ -272,8 +273,7 @@ def test_a_time_with_a_zone_counts_in_utc(db):
 def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, value):
     write(db, "select 'a' as v", PSEUDONYMS)
     before = rows(db)
-    with pytest.raises(UnwritableError, match="a value that is not a string"):
-        write(db, f"select {value} as v", PSEUDONYMS)
+    fails(UnwritableError, "a value that is not a string", db, f"select {value} as v", PSEUDONYMS)
     assert rows(db) == before
     assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
 

@@ -76,15 +76,11 @@ def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
     )
 
 
-def test_no_copy_of_a_replaced_column_keeps_the_real_values(node):
+def test_a_copy_of_a_replaced_column_and_an_untraceable_query_are_refused(node):
     _, write = clinic_in(node, "duckdb")
     with pytest.raises(
         WriteRefused, match="pseudonym of the column 'id', but the column 'copy' is made from it"
     ):
         write("own/pseudonyms", "select id, email, id + 0 as copy from {s}.patients")
-
-
-def test_a_query_that_cannot_be_traced_is_refused(node):
-    _, write = clinic_in(node, "duckdb")
     with pytest.raises(WriteRefused, match="cannot tell which columns are made from a classed column"):
         write("out/hidden", "select * from query('select email as contact from {s}.patients')")

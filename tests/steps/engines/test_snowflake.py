@@ -6,13 +6,13 @@ import dagster as dg
 import pytest
 
 import comity
-from comity.node.client import PermittedOutput
 from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
+from publishing import WHOLE, only
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 from warehouses import FAKESNOW_WARNS, Warehouse, warehouse_of
 
@@ -62,8 +62,7 @@ def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
         monkeypatch.setattr(
             cursor, "execute", lambda self, sql: sent.append(sql.split()[0].lower()) or execute(self, sql)
         )
-    permit = PermittedOutput("north/patients", "", "restrict", ["id"], all_columns=False)
-    published(warehouse, "patients", "select * from {s}.patients", permit)
+    published(warehouse, "patients", "select * from {s}.patients", only("id"))
     within = sent[sent.index("begin") + 1 :]
     within = [each for each in within[: within.index("commit")] if each not in ("select", "describe")]
     assert within == ["delete", "insert"]
@@ -92,8 +91,7 @@ def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
         warehouse.run("update {s}.export set id = 2")
 
     monkeypatch.setattr(Other, "create", overtaken)
-    permit = PermittedOutput("north/export", "", "execute", [], all_columns=True)
-    content = published(warehouse, "export", "select 1 as id", permit).contents[""]
+    content = published(warehouse, "export", "select 1 as id", WHOLE).contents[""]
     with opened(warehouse.table("export"), "asset") as target:
         assert recorded_content(target, {}, content.media_type).digest != content.digest
         warehouse.run("update {s}.export set id = 1")
@@ -106,8 +104,7 @@ def test_withheld_columns_keep_their_types():
     warehouse.run(
         f"create table {{s}}.t (id int, {', '.join(f'c{n} {kind}' for n, kind in enumerate(kinds))})"
     )
-    permit = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
-    content = published(warehouse, "t", "select * from {s}.t", permit).contents[""]
+    content = published(warehouse, "t", "select * from {s}.t", only("id")).contents[""]
     with opened(warehouse.table("t"), "asset") as target:
         assert recorded_content(target, {}, content.media_type).digest == content.digest
 
@@ -115,7 +112,6 @@ def test_withheld_columns_keep_their_types():
 def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
     warehouse = warehouse_of("snowflake")
     warehouse.run(PATIENTS)
-    permit = PermittedOutput("north/patients", "", "restrict", ["id", "ward", "days"], all_columns=False)
     with opened(warehouse.table("patients"), "patients") as target:
         numbers = target.engine.numbers
 
@@ -125,7 +121,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
 
         monkeypatch.setattr(target.engine, "numbers", after_another_writer)
         with pytest.raises(UnwritableError, match="has changed while Comity checked it"):
-            look_after(target, permit, {"": {}}, "", TableBefore())
+            look_after(target, only("id", "ward", "days"), {"": {}}, "", TableBefore())
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,7 @@ def test_a_value_names_its_device():
     assert device_of("tpm2") == Tpm(Path("/dev/tpmrm0"))
     assert device_of("tpm2:a:b\n") == Tpm(Path("a:b"))
     assert device_of("snp") == KernelReports("snp", Path("/sys/kernel/config/tsm/report"))
+    assert device_of(f"tdx:{__file__}") == Program("tdx", __file__)
     assert device_of("tdx:here") == KernelReports("tdx", Path("here"))
     for kind in ("nitro", "snp_vtpm"):
         assert device_of(f"{kind}:my program") == Program(kind, "my program")
@@ -73,12 +74,6 @@ def test_a_value_names_its_device():
 def test_a_guest_below_an_svsm_asks_for_its_own_level(kernel):
     assert kernel.quote("snp", b"report", privlevel_floor=b"2\n", generation=b"2\n").report == b"report"
     assert kernel.asked[0] == b"2"
-
-
-def test_a_user_without_root_is_sent_to_a_program(tmp_path):
-    with pytest.raises(ConfigError, match=r"root.*tdx:PROGRAM"):
-        device_of(f"tdx:{tmp_path / 'absent'}").quote(NONCE)
-    assert device_of(f"tdx:{__file__}") == Program("tdx", __file__)
 
 
 def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
@@ -133,8 +128,9 @@ def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
         kernel.quote("snp", b"report", **files)
 
 
-def test_a_machine_without_reports_is_told_what_it_needs(tmp_path):
-    with pytest.raises(ConfigError, match=r"No such file.*the module tdx_guest"):
+@pytest.mark.parametrize("advice", ["No such file.*the module tdx_guest", "root.*tdx:PROGRAM"])
+def test_a_machine_without_reports_or_root_is_told_what_it_needs(tmp_path, advice):
+    with pytest.raises(ConfigError, match=advice):
         device_of(f"tdx:{tmp_path}/absent").quote(NONCE)
 
 

@@ -38,6 +38,11 @@ def install(site: Path, name: str, text: str) -> Path:
     return site / f"{name}.py"
 
 
+def wait_past(written_ns: int) -> None:
+    """A file that was written a moment before the work counts as touched."""
+    eventually(lambda: time.time_ns() - written_ns > measurement.COARSE_NS)
+
+
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Path]]:
     """A package and a library that are loaded, and a package that is not."""
@@ -50,9 +55,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
         importlib.import_module(name)
     measurement.own_distributions.cache_clear()
     measurement.own_distributions()
-    # A file that was written a moment before the work counts as touched.
-    written_ns = time.time_ns()
-    eventually(lambda: time.time_ns() - written_ns > measurement.COARSE_NS)
+    wait_past(time.time_ns())
     yield found
     measurement.own_distributions.cache_clear()
     for name in found:
@@ -181,9 +184,7 @@ def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Di
     site = files["a_package"].parent
     monkeypatch.setattr(measurement, "module_files", lambda: frozenset({str(files["a_package"])}))
     monkeypatch.setattr(measurement, "sys", SimpleNamespace(path=[str(site)], modules=sys.modules))
-    newest_ns = max(path.stat().st_ctime_ns for path in site.rglob("*"))
-    while time.time_ns() - measurement.COARSE_NS <= newest_ns:
-        os.sched_yield()
+    wait_past(max(path.stat().st_ctime_ns for path in site.rglob("*")))
     measurement.own_distributions.cache_clear()
     measurement.pass_on_distributions()
     of_run = measurement.own_distributions()
@@ -221,8 +222,7 @@ def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_lo
 ) -> None:
     files["a_later"].write_text("a = 22\n")
     measurement.take_over_distributions()
-    while time.time_ns() - measurement.COARSE_NS <= files["a_later"].stat().st_ctime_ns:
-        os.sched_yield()
+    wait_past(files["a_later"].stat().st_ctime_ns)
     loaded = LoadedFiles()
     importlib.import_module("a_later")
     assert loaded.changed() == str(files["a_later"])

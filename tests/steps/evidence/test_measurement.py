@@ -23,10 +23,16 @@ from comity.steps.evidence.measurement import (
 )
 
 
+def write(root: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
 def project(folder: Path) -> Path:
     """A package with what is code and what is not."""
-    root = folder / "pipeline"
-    for name, text in {
+    files = {
         "__init__.py": "",
         "assets/__init__.py": "a = 1\n",
         "assets/b.py": "b = 2\n",
@@ -35,11 +41,8 @@ def project(folder: Path) -> Path:
         ".git/hook.py": "hidden",
         "env/pyvenv.cfg": "",
         "env/lib/x.py": "an environment",
-    }.items():
-        path = root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-    return root
+    }
+    return write(folder / "pipeline", files)
 
 
 def test_code_is_the_list_of_python_files_and_their_digests(tmp_path: Path) -> None:
@@ -53,13 +56,8 @@ def test_code_is_the_list_of_python_files_and_their_digests(tmp_path: Path) -> N
 
 def test_the_example_of_the_spec_is_right(tmp_path: Path) -> None:
     text = (Path(__file__).parents[3] / "docs" / "spec" / "evidence.md").read_text(encoding="utf-8")
-    root = tmp_path / "location"
-    (root / "assets").mkdir(parents=True)
-    (root / "__init__.py").write_text("")
-    (root / "assets" / "patients.py").write_text("a = 1\n")
-    (root / "env").mkdir()
-    (root / "env" / "pyvenv.cfg").write_text("")
-    (root / "env" / "other.py").write_text("x = 1\n")
+    code = {"__init__.py": "", "assets/patients.py": "a = 1\n"}
+    root = write(tmp_path / "location", code | {"env/pyvenv.cfg": "", "env/other.py": "x = 1\n"})
     found = measure_code(root)
     assert f"    {found.digest}\n" in text
     spelled = "".join(re.findall(r"^    ([0-9a-f]+)$", text, re.MULTILINE)[:-1])
@@ -95,10 +93,7 @@ def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "steps/scratch.py": "",
         "tests/test_it.py": "import curves\n",
     }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(write(tmp_path, files))
     monkeypatch.delitem(sys.modules, "cleaning_of_it", raising=False)
     importlib.import_module("cleaning_of_it")
     return tmp_path
@@ -157,23 +152,17 @@ def test_the_cells_of_a_notebook_say_which_files_they_use(loaded: Path) -> None:
 def test_what_is_no_code_changes_nothing(tmp_path: Path) -> None:
     root = project(tmp_path)
     before = measure_code(root)
-    (root / "readme.md").write_text("other")
-    (root / "env" / "lib" / "x.py").write_text("other")
+    write(root, {"readme.md": "other", "env/lib/x.py": "other"})
+    # Emacs makes such a link beside a file that somebody edits.
+    (root / ".#b.py").symlink_to("somebody@machine.123:456")
+    os.mkfifo(root / "pipe.py")
     assert measure_code(root) == before
 
 
 def test_models_of_dbt_are_code_and_its_results_are_none(tmp_path: Path) -> None:
-    for name in (
-        "dbt/dbt_project.yml",
-        "dbt/models/a.sql",
-        "dbt/target/manifest.json",
-        "other/b.sql",
-        "other/manifest.json",
-    ):
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(name)
-    (tmp_path / "dbt/target/a.sql").write_text("compiled")
-    (tmp_path / "other/c.py").write_text("c = 1")
+    of_dbt = ("dbt_project.yml", "models/a.sql", "target/manifest.json", "target/a.sql")
+    write(tmp_path / "dbt", {name: f"dbt/{name}" for name in of_dbt})
+    write(tmp_path / "other", dict.fromkeys(("b.sql", "manifest.json", "c.py"), "c = 1"))
     assert measure_code(tmp_path).files == 3
     before = measure_code(tmp_path).digest
     (tmp_path / "dbt/target/a.sql").write_text("compiled again")
@@ -206,16 +195,6 @@ def test_a_file_larger_than_any_memory_is_not_read_whole(tmp_path: Path) -> None
         measure_code(tmp_path)
 
 
-def test_only_regular_files_are_code(tmp_path: Path) -> None:
-    """Emacs makes such a link beside each file that somebody edits."""
-    root = project(tmp_path)
-    before = measure_code(root)
-    (root / ".#b.py").symlink_to("somebody@machine.123:456")
-    assert measure_code(root) == before
-    os.mkfifo(root / "pipe.py")
-    assert measure_code(root) == before
-
-
 def distribution(folder: Path, name: str, record: str | None) -> None:
     info = folder / f"{name}.dist-info"
     info.mkdir(parents=True)
@@ -243,20 +222,12 @@ def test_distributions_are_names_versions_and_what_their_packages_recorded(tmp_p
     assert (found.digest, found.count) == (hashlib.sha256(packed).hexdigest(), 2)
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "differs"),
-    [
-        ("sha256=AAA", "sha256=ZZZ", True),
-        ("sha256=BBB", "sha256=ZZZ", True),
-        ("sha256=CCC", "sha256=ZZZ", False),
-        ("sha256=DDD", "sha256=ZZZ", False),
-    ],
-)
-def test_who_installed_it_and_where_does_not_count(tmp_path: Path, old: str, new: str, differs: bool) -> None:  # noqa: FBT001
+@pytest.mark.parametrize("old", ["AAA", "BBB", "CCC", "DDD"])
+def test_who_installed_it_and_where_does_not_count(tmp_path: Path, old: str) -> None:
     distribution(tmp_path / "one", "Some_Tool-1.0", RECORD)
-    distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, new))
+    distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, "ZZZ"))
     one, two = (measure_distributions([str(tmp_path / name)]) for name in ("one", "two"))
-    assert (one != two) is differs
+    assert (one != two) == (old in ("AAA", "BBB"))
 
 
 def test_this_process_is_measured(tmp_path: Path) -> None:

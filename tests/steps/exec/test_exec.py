@@ -27,7 +27,7 @@ from comity.steps.exec.command_measurement import (
 from comity.steps.exec.intent_file import read_plan
 from comity.steps.storage.disk.asset_folder import kept_versions, sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
-from exec_runs import INTENT, PATIENTS, Bench
+from exec_runs import INTENT, PATIENTS, WORK, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
 from houses import environment
 
@@ -83,7 +83,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     assert bench.run().status == 0
     before = bench.released.read_bytes()
     node.otherwise = restricted(["time"])
-    bench.work.write_text(bench.work.read_text().replace("(rows)", "(rows + '4,4\\n')"))
+    bench.work.write_text(WORK.replace("(rows)", "(rows + '4,4\\n')"))
     plain = bench.intent.read_text()
     bench.intent.write_text(f'{plain}beyond_permit = "discard"')
     done = bench.run("--json")
@@ -115,9 +115,9 @@ def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: Fak
     assert bench.released.read_text() == "time\n1\n2\n3\n"
 
 
-def test_code_that_was_changed_while_it_ran_makes_nothing(node: FakeNode, bench: Bench) -> None:
-    with bench.work.open("a") as work:
-        work.write("open(__file__, 'a').write('# more')\n")
+@pytest.mark.parametrize("line", ["open(__file__, 'a').write('# more')", "os.unlink(__file__)"])
+def test_code_that_was_changed_while_it_ran_makes_nothing(node: FakeNode, bench: Bench, line: str) -> None:
+    bench.work.write_text(WORK + line)
     done = bench.run("--json")
     assert done.json["outputs"]["released"]["causes"][0]["code"] == "context_drifted"
     assert (len(node.discards), bench.released.exists()) == (1, False)
@@ -127,8 +127,7 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     node: FakeNode, bench: Bench, tmp_path: Path
 ) -> None:
     (site := tmp_path / "site").mkdir()
-    with bench.work.open("a") as work:
-        work.write(f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
+    bench.work.write_text(WORK + f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
     words = ["exec", "--home", bench.home, "--intent", bench.intent, "--", sys.executable, bench.work]
     done = subprocess.run(
         [Path(sys.executable).with_name("comity"), *words],
@@ -268,8 +267,7 @@ def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Benc
 def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
     node: FakeNode, bench: Bench
 ) -> None:
-    with bench.work.open("a") as work:
-        work.write("raise SystemExit(7)\n")
+    bench.work.write_text(WORK + "raise SystemExit(7)\n")
     done = bench.run()
     assert done.status == 7
     assert "nothing is committed" in done.errors
@@ -328,7 +326,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
 ) -> None:
     assert bench.run().status == 0
     before = bench.released.read_text()
-    script = bench.work.read_text().replace("(rows)", "(rows + '4,4\\n')")
+    script = WORK.replace("(rows)", "(rows + '4,4\\n')")
     bench.work.write_text(script)
     victim: list[ComityProcess] = []
 
@@ -377,12 +375,12 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
 
 
 def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: Bench) -> None:
-    bench.work.write_text("print('ready', flush=True)\ninput()\n" + bench.work.read_text())
+    bench.work.write_text("print('ready', flush=True)\ninput()\n" + WORK)
     slow = bench.start(stdin=PIPE)
     assert slow.stdout is not None
     assert slow.stdout.readline() == "ready\n"
     other = bench.folder / "other.py"
-    other.write_text(bench.work.read_text().partition("input()\n")[2])
+    other.write_text(WORK)
     assert bench.run(command=(sys.executable, other)).status == 0
     _, errors = slow.communicate("go\n", timeout=60)
     assert slow.returncode == 0, errors

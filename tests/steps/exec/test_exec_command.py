@@ -27,6 +27,12 @@ def heard_signals() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
+@pytest.fixture
+def end(tmp_path: Path) -> Path:
+    os.mkfifo(tmp_path / "end")
+    return tmp_path / "end"
+
+
 @pytest.mark.slow
 def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
     with bench.work.open("a") as work:
@@ -76,10 +82,8 @@ def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench
 
 
 @pytest.mark.slow
-def test_what_is_left_in_another_group_is_waited_for(tmp_path: Path) -> None:
+def test_what_is_left_in_another_group_is_waited_for(end: Path) -> None:
     """As by what `timeout` starts."""
-    end = tmp_path / "end"
-    os.mkfifo(end)
     apart = "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])"
     stays = f"(read line < {end}) > /dev/null 2>&1 &"
     done = _output(sys.executable, "-c", ALONE, f"'{sys.executable}' -c '{apart}' sh -c '{stays}'")
@@ -87,10 +91,8 @@ def test_what_is_left_in_another_group_is_waited_for(tmp_path: Path) -> None:
     assert done.splitlines()[-1] == str(process_command.CommandExit(0, left=True))
 
 
-def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench) -> None:
+def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench, end: Path) -> None:
     """A signal ends the waiting for what the command leaves running."""
-    end = bench.folder / "end"
-    os.mkfifo(end)
     copy = 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'
     stays = f"({AFTER_ITS_END}; kill $PPID; read line < '{end}') > /dev/null 2>&1 &"
     done = bench.run("--json", command=("sh", "-c", f"{copy}\n{stays}"))
@@ -103,14 +105,13 @@ def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench) -> No
 
 @pytest.mark.parametrize("left", [False, True])
 def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *, left: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: Path, *, left: bool
 ) -> None:
     """As on macOS."""
     monkeypatch.setattr(process_command, "_adopts", lambda: False)
     monkeypatch.setattr(process_command, "LEFT_WAIT_S", 0.0)
     monkeypatch.setattr(process_command, "_UNSAID_S", 0.0 if left else 60.0)
-    end, written = tmp_path / "end", tmp_path / "written"
-    os.mkfifo(end)
+    written = tmp_path / "written"
     said: list[str] = []
     stays = f"read line < '{end}'" if left else f"{AFTER_ITS_END}; : > '{written}'"
     ended = process_command.run_command(("sh", "-c", f"({stays}) &"), {}, said.append)
@@ -128,10 +129,8 @@ print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """Runs a command in a process of its own."""
 
 
-def test_children_that_were_there_before_are_none_of_the_commands(tmp_path: Path) -> None:
+def test_children_that_were_there_before_are_none_of_the_commands(end: Path) -> None:
     """As the `tee` of a script that begins with `exec > >(tee FILE)` and ends with `exec comity exec`."""
-    end = tmp_path / "end"
-    os.mkfifo(end)
     script = f"""(read line < '{end}') > /dev/null 2>&1 &
         exec "$@" """
     done = _output("sh", "-c", script, "sh", sys.executable, "-c", ALONE, "true")

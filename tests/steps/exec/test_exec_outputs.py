@@ -22,7 +22,7 @@ THREE = "".join(
 """Outputs of an intent file, in the order in which they are settled."""
 
 
-def making_three(bench: Bench, second: str) -> None:
+def making_three(bench: Bench, second: str = "open(p, 'w').write('n\\n2\\n')") -> None:
     """Have the command write three outputs, the second one by a line of its own with `p` for its place."""
     bench.intent.write_text(INTENT.partition("[outputs")[0] + THREE)
     bench.work.write_text(
@@ -84,7 +84,7 @@ def test_outputs_that_have_begun_when_a_permit_lapses_are_not_begun_again(
 def test_outputs_that_the_node_does_not_record_keep_none_from_being_told(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    making_three(bench, "open(p, 'w').write('n\\n2\\n')")
+    making_three(bench)
     answer = FakeNode._actuate
 
     def silent(self: FakeNode, form: Any) -> Any:
@@ -125,7 +125,7 @@ def test_an_output_that_the_disk_does_not_take_is_told_as_recorded(node: FakeNod
 def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
     node: FakeNode, bench: Bench, name: str
 ) -> None:
-    making_three(bench, "open(p, 'w').write('n\\n2\\n')")
+    making_three(bench)
     (bench.own / name).mkdir(parents=True)
     done = bench.run("--json")
     assert done.status == 2
@@ -139,7 +139,7 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
     node: FakeNode, bench: Bench, leads_to: str
 ) -> None:
     """As `/dev/null` would be for the whole machine, by somebody who is root and wants no output."""
-    making_three(bench, "open(p, 'w').write('n\\n2\\n')")
+    making_three(bench)
     os.mkfifo(bench.own / "pipe")
     second = bench.own / "second.csv"
     second.symlink_to(leads_to) if leads_to else os.mkfifo(second)
@@ -148,17 +148,6 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
     assert (done.status, node.calls) == (2, [])
     assert "second.csv is a device or a pipe" in done.json["error"]["message"]
     assert second.lstat().st_ino == before
-
-
-@pytest.mark.slow
-def test_code_that_is_gone_when_the_command_ends_is_no_longer_what_was_asked_with(
-    node: FakeNode, bench: Bench
-) -> None:
-    with bench.work.open("a") as work:
-        work.write("os.unlink(__file__)\n")
-    done = bench.run("--json")
-    assert done.json["outputs"]["released"]["causes"][0]["code"] == "context_drifted"
-    assert len(node.discards) == 1
 
 
 @pytest.mark.slow

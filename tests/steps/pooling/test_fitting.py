@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import date, datetime
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,11 @@ from comity.protocol.pooling.terms import Column, ColumnType, Terms
 from comity.steps.pooling.fitting import FittedColumns, fit, read_offered
 from comity.steps.tables.pandas_types import pa
 
+terms_of = partial(Terms, least_group=5, questions_per_day=500, name="t")
+
 
 def fitted(kind: ColumnType, cells: Any, listed: tuple[str, ...] = (), **mapping: str) -> FittedColumns:
-    terms = Terms(
-        least_group=5,
-        questions_per_day=500,
-        name="t",
-        columns=(Column(name="a", type=kind, key=True, places=2, values=listed),),
-    )
+    terms = terms_of(columns=(Column(name="a", type=kind, key=True, places=2, values=listed),))
     return fit(pa.table({"A": cells}), terms, {}, {"a": mapping})
 
 
@@ -80,13 +78,7 @@ def test_unlisted_values_need_a_mapping() -> None:
 )
 def test_files_are_read_as_people_save_them(tmp_path: Path, text: str, encoding: str) -> None:
     (tmp_path / "t.csv").write_bytes(text.encode(encoding))
-    terms = Terms(
-        least_group=5,
-        questions_per_day=500,
-        name="t",
-        person="id",
-        columns=(Column(name="city", type="text"), Column(name="x", type="float")),
-    )
+    terms = terms_of(person="id", columns=(Column(name="city", type="text"), Column(name="x", type="float")))
     table = fit(read_offered(tmp_path / "t.csv"), terms, {"city": "TOWN"}, {}).table
     assert table.to_pydict() == {"id": ["007", "008"], "city": ["Köln", None], "x": [1.5, None]}
 

@@ -2,7 +2,7 @@
 
 import hashlib
 import itertools
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -127,11 +127,8 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
             name = engine.found((warehouse.schema, "export"))
             engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
 
-    writers = [threading.Thread(target=write, args=[number]) for number in (1, 2)]
-    for writer in writers:
-        writer.start()
-    for writer in writers:
-        writer.join()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(write, (1, 2)))
     assert warehouse.rows("export") == [(0,), (1,), (2,)]
 
 

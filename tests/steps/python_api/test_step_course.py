@@ -42,6 +42,12 @@ def caught(kind, work, *arguments, **options):
     return passed
 
 
+def inside(work, **options):
+    with comity.step(**{"inputs": ["patients"], "outputs": ["released"], **options}) as step:
+        work(step)
+    return step
+
+
 def test_a_version_says_what_its_record_says(clinic, caplog):
     step = copy("patients", "released", revision="abc123")
     shown = clinic.node.version("released")
@@ -67,11 +73,7 @@ def test_a_deferred_script_goes_on_after_its_approval(clinic):
 
 @pytest.mark.parametrize("outputs", [["own/refused"], ["released", "own/refused"]])
 def test_the_block_of_a_refused_step_does_not_run(outputs):
-    def work():
-        with comity.step(inputs=["patients"], outputs=outputs):
-            pytest.fail("the block runs")
-
-    refused = caught(comity.StepRefused, work)
+    refused = caught(comity.StepRefused, inside, lambda _: pytest.fail("the block runs"), outputs=outputs)
     assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
     assert refused.causes[0].rule
     assert refused.causes[0].in_words() in str(refused)
@@ -88,13 +90,14 @@ def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
     ("replaced", "kind"), [("own/source", "ReadRefused"), ("own/target", "WriteRefused")]
 )
 def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
-    def work():
-        with comity.step(inputs=["own/source"], outputs=["own/target"]) as step:
-            make(replaced, patients().head(1))
-            step.write("own/target", step.read("own/source"))
+    def work(step):
+        make(replaced, patients().head(1))
+        step.write("own/target", step.read("own/source"))
 
     make("own/source")
-    assert caught(getattr(comity, kind), work).retryable
+    assert caught(
+        getattr(comity, kind), inside, work, inputs=["own/source"], outputs=["own/target"]
+    ).retryable
 
 
 @pytest.mark.quick
@@ -170,12 +173,11 @@ def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second)
     }[second]
     held = files()
 
-    def work():
-        with comity.step(inputs=["patients"], outputs=["out/first", other]) as step:
-            step.write("out/first", step.read("patients").head(1))
-            step.write("out/second", step.read("patients"))
+    def work(step):
+        step.write("out/first", step.read("patients").head(1))
+        step.write("out/second", step.read("patients"))
 
-    caught(comity.WriteRefused, work)
+    caught(comity.WriteRefused, inside, work, outputs=["out/first", other])
     assert (clinic.node.version("out/first")["actuation"], files()) == (before, held)
 
 
@@ -206,16 +208,15 @@ def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
 def test_a_tampered_input_gets_into_no_record(use):
     patients().head(2).to_parquet("data/patients.parquet")
 
-    def work():
-        with comity.step(inputs=["patients"], outputs=["released"]) as step:
-            if use == "read":
+    def work(step):
+        if use == "read":
+            step.read("patients")
+        elif use != "not read":
+            with pytest.raises(comity.ReadRefused):
                 step.read("patients")
-            elif use != "not read":
-                with pytest.raises(comity.ReadRefused):
-                    step.read("patients")
-            step.write("released", patients())
+        step.write("released", patients())
 
-    caught(comity.ReadRefused, work)
+    caught(comity.ReadRefused, inside, work)
     assert not Path("data/released.parquet").exists()
 
 
@@ -451,12 +452,6 @@ def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
 
 
 # Wrong options
-
-
-def inside(work, **options):
-    with comity.step(**{"inputs": ["patients"], "outputs": ["released"], **options}) as step:
-        work(step)
-    return step
 
 
 @pytest.mark.quick

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import partial
 
 import deltalake
 import pyarrow as pa
@@ -30,6 +31,11 @@ def table_in(request, tmp_path):
     return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
 
 
+def refused_at_once(node, stored, message, **options):
+    with pytest.raises(comity.WriteRefused, match=message):
+        write(node, stored, None, **options)
+
+
 def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatch):
     stored, opened = table_in("own/several"), []
     stored.write(visits())
@@ -56,16 +62,11 @@ def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatc
 def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
     stored = table_in("withheld")
     stored.write(visits(1))
-    write(
-        node, stored, visits(1), write_mode="overwrite", save=lambda table: stored.write(table, "overwrite")
-    )
+    write(node, stored, visits(1), write_mode="overwrite", save=partial(stored.write, mode="overwrite"))
     shutil.copy(*stored.files()[-2:])
     with pytest.raises(comity.ReadRefused, match="append an empty table"):
         read(node, stored)
-    with pytest.raises(
-        comity.WriteRefused, match=r"still has values in the column 'email'|cannot be compared"
-    ):
-        write(node, stored, None)
+    refused_at_once(node, stored, r"still has values in the column 'email'|cannot be compared")
 
 
 def test_rows_of_another_writer_get_no_record(node, table_in):
@@ -87,15 +88,13 @@ def test_an_empty_append_mends_a_compaction(node, table_in):
 def test_a_required_column_is_named_before_the_block(node, table_in):
     stored, table = table_in("withheld"), visits(1)
     stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
-    with pytest.raises(comity.WriteRefused, match="requires values in the column 'email'"):
-        write(node, stored, None, write_mode="overwrite")
+    refused_at_once(node, stored, "requires values in the column 'email'", write_mode="overwrite")
 
 
 def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     stored = Stored("delta", tmp_path, asset_in("own/pseudonyms"))
     write(node, stored, visits(1))
-    with pytest.raises(comity.WriteRefused, match="pseudonyms are of another key"):
-        write(node, stored, None, purpose="care")
+    refused_at_once(node, stored, "pseudonyms are of another key", purpose="care")
 
     stored = Stored("delta", tmp_path, asset_in("own/hidden"))
     write(node, stored, visits(1, 2))
@@ -103,10 +102,7 @@ def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     stored.compact()
     assert write(node, stored, visits(4)).rows == 3
     withdraw(node, tmp_path, 1, 2)
-    with pytest.raises(
-        comity.WriteRefused, match=r"nobody can tell whether they meet without_listed.*To rebuild"
-    ):
-        write(node, stored, None)
+    refused_at_once(node, stored, r"nobody can tell whether they meet without_listed.*To rebuild")
 
 
 def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
@@ -119,8 +115,7 @@ def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
     write(node, stored, visits(1, 2))
     assert write(node, stored, visits(2, 3, ward="B"), save=merge, merge_on=["id"]).rows == 3
     assert (stored.column("ward"), stored.column("email")) == (["A", "B", "B"], [None] * 3)
-    with pytest.raises(comity.WriteRefused, match="the key of the merge"):
-        write(node, stored, None, merge_on=["email"])
+    refused_at_once(node, stored, "the key of the merge", merge_on=["email"])
 
 
 def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
@@ -133,25 +128,15 @@ def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
 
 
 def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_path):
-    def save(ward):
-        return lambda table: stored.write(
-            table, "overwrite", predicate=f"ward = '{ward}'", schema_mode="merge"
-        )
+    def overwrite(ward, table):
+        save = partial(stored.write, mode="overwrite", predicate=f"ward = '{ward}'", schema_mode="merge")
+        write(node, stored, table, save=save, write_mode="overwrite", partition=ward, **options)
 
     stored, options = Stored("delta", tmp_path, asset_in("withheld")), {"partition_column": "ward"}
     stored.write(pa.concat_tables([visits(1), visits(2, ward="B")]).drop_columns("out"), partition_by="ward")
-    write(
-        node,
-        stored,
-        visits(3).drop_columns("out"),
-        save=save("A"),
-        write_mode="overwrite",
-        partition="A",
-        **options,
-    )
-    with pytest.raises(comity.WriteRefused, match="would keep old rows"):
-        write(node, stored, None, partition="B", **options)
-    write(node, stored, visits(4, ward="B"), save=save("B"), write_mode="overwrite", partition="B", **options)
+    overwrite("A", visits(3).drop_columns("out"))
+    refused_at_once(node, stored, "would keep old rows", partition="B", **options)
+    overwrite("B", visits(4, ward="B"))
     assert [read(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from functools import partial
 from pathlib import Path
 
 import dagster as dg
@@ -42,6 +43,14 @@ RULE = on(
     "released",
     '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
 )
+csv_files = partial(comity.Files, "north", format="csv")
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as deployment:
+        yield deployment
 
 
 def withdraw(place: dict, *names: str) -> None:
@@ -71,83 +80,74 @@ def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
 
 
 @pytest.mark.slow
-def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north, institute = clinic_and_institute(here, RULE)
-        store = comity.Files("north", format="csv", exchange="shared", publish=["released"])
-        pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
-        ours, theirs = {"home": north.home, "store": store}, {"home": institute.home, "store": pool}
-        sensor = partner_sensor(
-            "again", watch=[RELEASED], target=[dg.asset(name="a")(lambda: 1)], home=institute.home
-        )
-        withdraw(ours)
-        make("released", **ours)
-        make("released", **ours)
-        copy(RELEASED, "pooled", **theirs)
-        cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
-        with pytest.raises(NodeError, match="not an own version that is out of date"):
-            north.bridge.deleted(DeletionForm(north.version("released", "study")["actuation"], "store", 1))
+def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
+    north, institute = clinic_and_institute(here, RULE)
+    store = csv_files(exchange="shared", publish=["released"])
+    pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
+    ours, theirs = {"home": north.home, "store": store}, {"home": institute.home, "store": pool}
+    sensor = partner_sensor(
+        "again", watch=[RELEASED], target=[dg.asset(name="a")(lambda: 1)], home=institute.home
+    )
+    withdraw(ours)
+    make("released", **ours)
+    make("released", **ours)
+    copy(RELEASED, "pooled", **theirs)
+    cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
+    with pytest.raises(NodeError, match="not an own version that is out of date"):
+        north.bridge.deleted(DeletionForm(north.version("released", "study")["actuation"], "store", 1))
 
-        withdraw(ours, GONE.decode())
-        eventually(lambda: institute.bridge.out_of_date("exchange"))
-        assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
-        assert (holding("shared"), north.bridge.out_of_date("exchange")) == ([], [])
-        assert not sensor.evaluate_tick(dg.build_sensor_context()).run_requests
-        assert [each.key.path[-1] for each in partner_assets(institute.home, exchange="shared")] == [
-            "released"
-        ]
-        kept = holding("north")
-        assert len(kept) == 3
-        listed = north.comity("node", "prune", "--out-of-date", "north")
-        assert (listed["removed"], holding("north")) == (False, kept)
-        assert [len(each["files"]) for each in listed["versions"]] == [1, 1]
-        Path("empty").mkdir()
-        assert north.comity("node", "prune", "--out-of-date", "empty", "--yes")["elsewhere"] == [RELEASED]
+    withdraw(ours, GONE.decode())
+    eventually(lambda: institute.bridge.out_of_date("exchange"))
+    assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
+    assert (holding("shared"), north.bridge.out_of_date("exchange")) == ([], [])
+    assert not sensor.evaluate_tick(dg.build_sensor_context()).run_requests
+    assert [each.key.path[-1] for each in partner_assets(institute.home, exchange="shared")] == ["released"]
+    kept = holding("north")
+    assert len(kept) == 3
+    listed = north.comity("node", "prune", "--out-of-date", "north")
+    assert (listed["removed"], holding("north")) == (False, kept)
+    assert [len(each["files"]) for each in listed["versions"]] == [1, 1]
+    Path("empty").mkdir()
+    assert north.comity("node", "prune", "--out-of-date", "empty", "--yes")["elsewhere"] == [RELEASED]
 
-        make("released", **ours)
-        eventually(lambda: sensor.evaluate_tick(dg.build_sensor_context(cursor=cursor)).run_requests)
-        assert "Deleted 2 files" in north.says("node", "prune", "--out-of-date", "north", "--yes")
-        assert holding("north") == ["north/people.csv"]
-        assert north.comity("node", "prune", "--out-of-date", "north", "--yes")["versions"] == []
-        # The clinic learns of this deletion although it was down.
-        north.stop()
-        institute.comity("node", "prune", "--out-of-date", "institute", "--yes")
-        here.start(north)
-        assert holding("institute") == []
-        assert copy(RELEASED, "pooled", **theirs).versions[0].rows == 2
+    make("released", **ours)
+    eventually(lambda: sensor.evaluate_tick(dg.build_sensor_context(cursor=cursor)).run_requests)
+    assert "Deleted 2 files" in north.says("node", "prune", "--out-of-date", "north", "--yes")
+    assert holding("north") == ["north/people.csv"]
+    assert north.comity("node", "prune", "--out-of-date", "north", "--yes")["versions"] == []
+    # The clinic learns of this deletion although it was down.
+    north.stop()
+    institute.comity("node", "prune", "--out-of-date", "institute", "--yes")
+    here.start(north)
+    assert holding("institute") == []
+    assert copy(RELEASED, "pooled", **theirs).versions[0].rows == 2
 
-        had = [INSTITUTE, NORTH]
-        assert old(north, RELEASED)[RELEASED] == (2, ["*", *had], 2, 2, 2)
-        # The partner knows only of the copy that was there to delete.
-        expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
-        eventually(lambda: old(institute, RELEASED) == expected)
-        eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
-        assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
+    had = [INSTITUTE, NORTH]
+    assert old(north, RELEASED)[RELEASED] == (2, ["*", *had], 2, 2, 2)
+    # The partner knows only of the copy that was there to delete.
+    expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
+    eventually(lambda: old(institute, RELEASED) == expected)
+    eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
+    assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
 
-        north.comity("audit", "--out", "report", "--coalition", "study")
-        command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
-        page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
-        assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, says {NORTH}", page)
-        rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
-        assert sum(row["outcome"] == "deleted" for row in rows) == 6
-        assert holding("report") == holding(north.home) == []
+    north.comity("audit", "--out", "report", "--coalition", "study")
+    command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
+    page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
+    assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, says {NORTH}", page)
+    rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
+    assert sum(row["outcome"] == "deleted" for row in rows) == 6
+    assert holding("report") == holding(north.home) == []
 
 
 @pytest.mark.slow
-def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with s3_server() as options, studies() as here:
+def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(here):
+    with s3_server() as options:
         north, shared = here.member(NORTH), bucket(options, "old")
         set_versioning(options, "old")
         here.found("home", [north], policy({"*/**": "internal"}), RULE)
-        store = comity.Files(
-            "north", format="csv", exchange=shared.address, exchange_options=options, publish=["released"]
-        )
-        ours, objects = (
-            {"home": north.home, "store": store},
-            fsspec.filesystem("s3", use_listings_cache=False, **options),
-        )
+        store = csv_files(exchange=shared.address, exchange_options=options, publish=["released"])
+        ours = {"home": north.home, "store": store}
+        objects = fsspec.filesystem("s3", use_listings_cache=False, **options)
         rows = {"same": ["Ada_zq"], "again": ["Ada_zq", "Bo_zq"], "left": ["Bo_zq"]}
 
         def release(*partitions: str) -> dict[str, list[bytes]]:
@@ -166,160 +166,146 @@ def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tm
         assert GONE not in b"".join(all_contents(options, "old"))
 
 
-def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north = here.member(NORTH)
-        each = '[[releases]]\ndata_class = "internal"\nrecipients = ["*"]\napprovals = ["officer"]\n'
-        each += "each_version = true\n"
-        here.found("home", [north], policy({"*/released": "internal", "*/people": "list"}, more=each), RULE)
-        store = comity.Files("north", format="csv", exchange="shared", publish=["released"], versions=0)
-        ours = {"home": north.home, "store": store}
-        withdraw(ours)
-        make("released", **ours)
-        assert len(holding("north/.results")) == 1
-        withdraw(ours, GONE.decode())
-        store.copy_approved(north.bridge)
-        assert holding("north/.results") == north.reader().waiting() == []
+def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(here):
+    north = here.member(NORTH)
+    each = '[[releases]]\ndata_class = "internal"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+    each += "each_version = true\n"
+    here.found("home", [north], policy({"*/released": "internal", "*/people": "list"}, more=each), RULE)
+    store = csv_files(exchange="shared", publish=["released"], versions=0)
+    ours = {"home": north.home, "store": store}
+    withdraw(ours)
+    make("released", **ours)
+    assert len(holding("north/.results")) == 1
+    withdraw(ours, GONE.decode())
+    store.copy_approved(north.bridge)
+    assert holding("north/.results") == north.reader().waiting() == []
 
-        north.comity("observe", "start", "released")
-        make("released", **ours)
-        said = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
-        assert "without a record" in said["left"][0]
-        assert Path("north/released.csv").exists()
+    north.comity("observe", "start", "released")
+    make("released", **ours)
+    said = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
+    assert "without a record" in said["left"][0]
+    assert Path("north/released.csv").exists()
 
 
-def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north, _ = clinic_and_institute(here, RULE)
-        before = {"format": "csv", "exchange": {INSTITUTE: "theirs"}}
-        ours = {"home": north.home, "store": comity.Files("north", **before, publish=["released"])}
-        withdraw(ours)
-        make("released", **ours)
-        withdraw(ours, GONE.decode())
-        Path("shared").mkdir()
-        _, (problem,) = comity.Files("north", format="csv", exchange="shared").copy_approved(north.bridge)
-        assert f"its copy for {INSTITUTE}" in problem
-        assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
-        assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
-        assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
+def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(here):
+    north, _ = clinic_and_institute(here, RULE)
+    before = {"format": "csv", "exchange": {INSTITUTE: "theirs"}}
+    ours = {"home": north.home, "store": comity.Files("north", **before, publish=["released"])}
+    withdraw(ours)
+    make("released", **ours)
+    withdraw(ours, GONE.decode())
+    Path("shared").mkdir()
+    _, (problem,) = csv_files(exchange="shared").copy_approved(north.bridge)
+    assert f"its copy for {INSTITUTE}" in problem
+    assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
+    assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
+    assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
 
 
-def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(here, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "fsspec.url_to_fs", lambda *_, **__: (fsspec.filesystem("file", auto_mkdir=True), tmp_path / "gs")
     )
-    with studies() as here:
-        north, _ = clinic_and_institute(here, RULE)
-        store = comity.Files(
-            "north", format="csv", exchange={INSTITUTE: "gs://made-up", "*": "shared"}, publish=["released"]
-        )
-        ours = {"home": north.home, "store": store}
-        withdraw(ours)
-        make("released", **ours)
-        assert len(holding("gs")) == len(holding("shared")) == 1
-        withdraw(ours, GONE.decode())
-        (problem,) = store.copy_approved(north.bridge)[1]
-        assert "no deletion is signed, because gs://made-up may keep object versions" in problem
-        assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
+    north, _ = clinic_and_institute(here, RULE)
+    store = csv_files(exchange={INSTITUTE: "gs://made-up", "*": "shared"}, publish=["released"])
+    ours = {"home": north.home, "store": store}
+    withdraw(ours)
+    make("released", **ours)
+    assert len(holding("gs")) == len(holding("shared")) == 1
+    withdraw(ours, GONE.decode())
+    (problem,) = store.copy_approved(north.bridge)[1]
+    assert "no deletion is signed, because gs://made-up may keep object versions" in problem
+    assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
-def test_after_a_restore_only_copies_count_that_were_made(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north, _ = clinic_and_institute(here, RULE)
-        kept = comity.Files("north", format="csv", exchange="shared")
-        ours = {"home": north.home, "store": kept}
-        withdraw(ours)
-        make("released", **ours)
-        copied = make("released", **ours).versions[0].record
-        file = backup(north)
-        release = ReleaseForm(copied, INSTITUTE, copying=True)
-        lost = north.bridge.releasable(release).record
-        (record,) = (
-            observation
-            for observation in north.records("study", "observation")
-            if observation.id.hex() == lost
-        )
-        eventually(lambda: SystemClock().now() > record.header.at)
-        restore(here, north, file)
-        north.comity("node", "restore", "--confirm")
-        # The node records the same copy again, and then gets its first record back.
-        assert north.bridge.releasable(release).record != lost
-        north.reader("study").submit_record(record.encoded())
-        assert len(north.comity("uses", "released", "--coalition", "study")["copies"]) == 1
+def test_after_a_restore_only_copies_count_that_were_made(here):
+    north, _ = clinic_and_institute(here, RULE)
+    kept = csv_files(exchange="shared")
+    ours = {"home": north.home, "store": kept}
+    withdraw(ours)
+    make("released", **ours)
+    copied = make("released", **ours).versions[0].record
+    file = backup(north)
+    release = ReleaseForm(copied, INSTITUTE, copying=True)
+    lost = north.bridge.releasable(release).record
+    (record,) = (
+        observation for observation in north.records("study", "observation") if observation.id.hex() == lost
+    )
+    eventually(lambda: SystemClock().now() > record.header.at)
+    restore(here, north, file)
+    north.comity("node", "restore", "--confirm")
+    # The node records the same copy again, and then gets its first record back.
+    assert north.bridge.releasable(release).record != lost
+    north.reader("study").submit_record(record.encoded())
+    assert len(north.comity("uses", "released", "--coalition", "study")["copies"]) == 1
 
-        withdraw(ours, GONE.decode())
-        Path("shared").mkdir()
-        kept = comity.Files("north", format="csv", exchange={INSTITUTE: "shared"})
-        assert "mount it" in kept.copy_approved(north.bridge)[1][0]
-        assert north.bridge.out_of_date("exchange")
-        Path("shared", NORTH).mkdir()
-        assert kept.copy_approved(north.bridge) == ([], [])
-        assert north.bridge.out_of_date("exchange") == []
-        assert old(north, RELEASED)[RELEASED][:4] == (2, [INSTITUTE, NORTH], 1, 1)
-        north.comity("audit", "--out", "report", "--coalition", "study")
-        page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
-        assert re.search(rf"{RELEASED} +2 .* 1 of 1 +0 of 2", page)
+    withdraw(ours, GONE.decode())
+    Path("shared").mkdir()
+    kept = csv_files(exchange={INSTITUTE: "shared"})
+    assert "mount it" in kept.copy_approved(north.bridge)[1][0]
+    assert north.bridge.out_of_date("exchange")
+    Path("shared", NORTH).mkdir()
+    assert kept.copy_approved(north.bridge) == ([], [])
+    assert north.bridge.out_of_date("exchange") == []
+    assert old(north, RELEASED)[RELEASED][:4] == (2, [INSTITUTE, NORTH], 1, 1)
+    north.comity("audit", "--out", "report", "--coalition", "study")
+    page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
+    assert re.search(rf"{RELEASED} +2 .* 1 of 1 +0 of 2", page)
 
 
 @pytest.mark.slow
-def test_a_database_is_written_anew_before_a_deletion_is_signed(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    with studies() as here:
-        north, database = here.member(NORTH), Path("own/tables.duckdb")
-        here.found("study", [north], policy({"*/**": "internal"}), RULE)
-        ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}
-        lists = {"home": north.home, "store": "lists"}
-        words = ("node", "prune", "--out-of-date", database)
-        withdraw(lists)
-        # The first version is in a file. The second has no table any more, but its rows are in the database's file.
-        make("released", **lists)
-        for _ in range(3):
-            make("released", **ours)
-        for month in ("jan", "feb"):
-            copy("released", comity.Asset("months/naïve", partition=month), **ours)
-        make("other", pd.DataFrame({"kind": pd.Categorical(["b", "a"])}), **ours)
-        with duckdb.connect(database) as connection:
-            connection.execute("CREATE TABLE notes AS SELECT 'mine' AS text")
-        withdraw(lists, GONE.decode())
-        make(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
-        eventually(lambda: len(north.bridge.out_of_date("store")) == 6)
+def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
+    north, database = here.member(NORTH), Path("own/tables.duckdb")
+    here.found("study", [north], policy({"*/**": "internal"}), RULE)
+    ours = {"home": north.home, "store": comity.DuckDB(database, versions=1, group_readable=True)}
+    lists = {"home": north.home, "store": "lists"}
+    words = ("node", "prune", "--out-of-date", database)
+    withdraw(lists)
+    # The first version is in a file. The second has no table any more, but its rows are in the database's file.
+    make("released", **lists)
+    for _ in range(3):
+        make("released", **ours)
+    for month in ("jan", "feb"):
+        copy("released", comity.Asset("months/naïve", partition=month), **ours)
+    make("other", pd.DataFrame({"kind": pd.Categorical(["b", "a"])}), **ours)
+    with duckdb.connect(database) as connection:
+        connection.execute("CREATE TABLE notes AS SELECT 'mine' AS text")
+    withdraw(lists, GONE.decode())
+    make(comity.Asset("months/naïve", partition="feb"), pd.DataFrame({"name": ["Ada"]}), **ours)
+    eventually(lambda: len(north.bridge.out_of_date("store")) == 6)
 
-        def deleted() -> int:
-            return sum(version.is_deleted for version in north.bridge.out_of_date("store"))
+    def deleted() -> int:
+        return sum(version.is_deleted for version in north.bridge.out_of_date("store"))
 
-        listed = north.comity(*words)
-        assert [len(version["files"]) for version in listed["versions"]] == [1, 1, 0, 1, 1]
-        assert (listed["removed"], listed["elsewhere"]) == (False, [RELEASED])
-        assert "Delete these tables, and tell the partners?" in declined(*words, "--home", north.home)
-        Path("link").hardlink_to(database)
-        assert "hard link" in north.says(*words, "--yes", status=1)
-        Path("link").unlink()
-        # The tables are dropped, and then the new file cannot be made.
-        Path(f"{database}.tmp").touch()
-        assert "cannot be written anew" in north.says(*words, "--yes", status=1)
-        Path(f"{database}.tmp").unlink()
-        assert (holding("own"), deleted()) == ([str(database)], 0)
+    listed = north.comity(*words)
+    assert [len(version["files"]) for version in listed["versions"]] == [1, 1, 0, 1, 1]
+    assert (listed["removed"], listed["elsewhere"]) == (False, [RELEASED])
+    assert "Delete these tables, and tell the partners?" in declined(*words, "--home", north.home)
+    Path("link").hardlink_to(database)
+    assert "hard link" in north.says(*words, "--yes", status=1)
+    Path("link").unlink()
+    # The tables are dropped, and then the new file cannot be made.
+    Path(f"{database}.tmp").touch()
+    assert "cannot be written anew" in north.says(*words, "--yes", status=1)
+    Path(f"{database}.tmp").unlink()
+    assert (holding("own"), deleted()) == ([str(database)], 0)
 
-        north.comity(*words, "--yes")
-        assert (holding("own"), deleted()) == ([], 5)
-        assert (list(files("own")), database.stat().st_mode & 0o777) == ([str(database)], 0o640)
-        assert north.comity(*words, "--yes")["versions"] == []
-        with duckdb.connect(database) as connection:
-            assert connection.sql('FROM months."naïve", notes').fetchall() == [("feb", "Ada", "mine")]
-            with pytest.raises(duckdb.Error, match="materialize it again"):
-                connection.sql("FROM released").fetchall()
-        with comity.step(inputs=["other"], outputs=["unused"], **ours) as step:
-            assert list(step.read("other")["kind"].cat.codes) == [1, 0]
-        assert make("released", **ours).versions[0].rows == 2
+    north.comity(*words, "--yes")
+    assert (holding("own"), deleted()) == ([], 5)
+    assert (list(files("own")), database.stat().st_mode & 0o777) == ([str(database)], 0o640)
+    assert north.comity(*words, "--yes")["versions"] == []
+    with duckdb.connect(database) as connection:
+        assert connection.sql('FROM months."naïve", notes').fetchall() == [("feb", "Ada", "mine")]
+        with pytest.raises(duckdb.Error, match="materialize it again"):
+            connection.sql("FROM released").fetchall()
+    with comity.step(inputs=["other"], outputs=["unused"], **ours) as step:
+        assert list(step.read("other")["kind"].cat.codes) == [1, 0]
+    assert make("released", **ours).versions[0].rows == 2
 
-        # A killed step has left a table, which may have the rows of a version.
-        withdraw(lists, GONE.decode(), "Cy_zq")
-        eventually(lambda: len(north.bridge.out_of_date("store")) == 7)
-        storage = ours["store"].in_place
-        storage.stage(Slot(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
-        assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]
-        assert deleted() == 5
+    # A killed step has left a table, which may have the rows of a version.
+    withdraw(lists, GONE.decode(), "Cy_zq")
+    eventually(lambda: len(north.bridge.out_of_date("store")) == 7)
+    storage = ours["store"].in_place
+    storage.stage(Slot(("released",), ""), storage.prepare(pa.table({"name": ["Cy_zq"]})))
+    assert "staged table" in north.comity(*words, "--yes", status=1)["left"][0]
+    assert deleted() == 5

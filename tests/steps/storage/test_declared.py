@@ -138,7 +138,12 @@ def day(*times: Any) -> pd.DataFrame:
 
 
 BERLIN = ZoneInfo("Europe/Berlin")
-BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr": "at"}}
+BOTH = dg.MultiPartitionsDefinition({"day": DAYS, "clinic": CLINICS})
+KEY = str(dg.MultiPartitionKey({"day": "2026-01-02", "clinic": "north"}))
+
+
+def by(partitions: Any, columns: Any) -> dict[str, Any]:
+    return {"partitions_def": partitions, "metadata": {"partition_expr": columns}}
 
 
 @pytest.mark.parametrize(
@@ -162,7 +167,7 @@ BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr":
 def test_every_row_is_of_the_time_of_its_partition(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, outside: int
 ) -> None:
-    result = run(node, tmp_path, table, "2026-01-02", **BY_DAY)
+    result = run(node, tmp_path, table, "2026-01-02", **by(DAYS, "at"))
     assert result.success is (outside == 0), failure(result, "released") if not result.success else ""
     if outside:
         assert cause(result) == "staged_rows_of_another_partition"
@@ -194,49 +199,34 @@ def test_every_row_is_of_the_key_of_its_partition(
     node: FakeNode, tmp_path: Path, form: str, clinics: list[str], *, fits: bool
 ) -> None:
     table = pd.DataFrame({"clinic": clinics})
-    options: dict[str, Any] = {"partitions_def": CLINICS, "metadata": {"partition_expr": "clinic"}}
-    assert run(node, tmp_path, table, "north", form, **options).success is fits
+    assert run(node, tmp_path, table, "north", form, **by(CLINICS, "clinic")).success is fits
 
 
 def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
-    both = dg.MultiPartitionsDefinition({"day": DAYS, "clinic": CLINICS})
-    options: dict[str, Any] = {
-        "partitions_def": both,
-        "metadata": {"partition_expr": {"day": "at", "clinic": "clinic"}},
-    }
-    key = str(dg.MultiPartitionKey({"day": "2026-01-02", "clinic": "north"}))
+    options = by(BOTH, {"day": "at", "clinic": "clinic"})
     table = pd.DataFrame({"at": [local("2026-01-02T00:00:00")], "clinic": ["north"]})
-    assert run(node, tmp_path, table, key, **options).success
+    assert run(node, tmp_path, table, KEY, **options).success
     for column, value in (("at", local("2026-01-03T00:00:00")), ("clinic", "south")):
-        result = run(node, tmp_path, table.assign(**{column: value}), key, **options)
+        result = run(node, tmp_path, table.assign(**{column: value}), KEY, **options)
         assert cause(result) == "staged_rows_of_another_partition"
 
 
-@pytest.mark.parametrize(
-    ("named", "problem"),
-    [({"day": "at"}, "for each of clinic, day"), ("at", "for each of clinic, day")],
-)
-def test_a_dimension_without_a_column_is_said(
-    node: FakeNode, tmp_path: Path, named: Any, problem: str
-) -> None:
-    both = dg.MultiPartitionsDefinition({"day": DAYS, "clinic": CLINICS})
-    key = str(dg.MultiPartitionKey({"day": "2026-01-02", "clinic": "north"}))
-    options: dict[str, Any] = {"partitions_def": both, "metadata": {"partition_expr": named}}
-    result = run(node, tmp_path, pd.DataFrame({"at": [1]}), key, **options)
-    assert problem in failure(result, "released")[0]
+@pytest.mark.parametrize("named", [{"day": "at"}, "at"])
+def test_a_dimension_without_a_column_is_said(node: FakeNode, tmp_path: Path, named: Any) -> None:
+    result = run(node, tmp_path, pd.DataFrame({"at": [1]}), KEY, **by(BOTH, named))
+    assert "for each of clinic, day" in failure(result, "released")[0]
     assert node.actuations == []
 
 
 def test_a_partition_column_that_is_withheld_cannot_be_looked_at(node: FakeNode, tmp_path: Path) -> None:
     node.decisions["released"] = restricted(["n"])
     table = pd.DataFrame({"clinic": ["south"], "n": [1]})
-    options: dict[str, Any] = {"partitions_def": CLINICS, "metadata": {"partition_expr": "clinic"}}
-    assert run(node, tmp_path, table, "north", **options).success
+    assert run(node, tmp_path, table, "north", **by(CLINICS, "clinic")).success
 
 
 def test_a_partition_column_of_another_kind_is_no_error_of_arrows(node: FakeNode, tmp_path: Path) -> None:
     """Whose text holds values."""
-    result = run(node, tmp_path, pd.DataFrame({"at": [b"secret-value"]}), "2026-01-02", **BY_DAY)
+    result = run(node, tmp_path, pd.DataFrame({"at": [b"secret-value"]}), "2026-01-02", **by(DAYS, "at"))
     text = failure(result, "released")[0]
     assert "secret-value" not in text
     assert node.actuations == []

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import duckdb
@@ -54,15 +55,13 @@ def own(tmp_path: Path) -> Own:
     return Own(tmp_path)
 
 
+def failed_read(node: FakeNode, own: Own) -> ReadFailedError:
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    return caught.value
+
+
 # Versions
-
-
-def test_a_kept_version_that_was_changed_is_not_put_back(node: FakeNode, own: Own) -> None:
-    digests = made_often(node, own, 1, 2)
-    ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
-    own.do(f"UPDATE comity_versions.{old} SET n = 7")
-    assert not own.storage().put_back(RELEASED, digests[0])
-    assert shown(own) == 2
 
 
 def test_what_was_staged_long_ago_and_never_recorded_is_taken_away(node: FakeNode, own: Own) -> None:
@@ -95,17 +94,19 @@ def copy_of(own: Own, folder: Path) -> Own:
     return copy
 
 
-def test_a_table_that_was_changed_is_refused(node: FakeNode, own: Own, tmp_path: Path) -> None:
+def test_a_step_refuses_a_changed_table_and_ignores_its_view(
+    node: FakeNode, own: Own, tmp_path: Path
+) -> None:
     made_often(node, own, 1)
     assert shown(own) == 1
     ((name,),) = own.ask("SELECT name FROM comity.versions")
     for what, sql in TAMPERED.items():
         copy = copy_of(own, tmp_path / what)
         copy.do(f"DROP VIEW released; {sql.format(name=name)}")
-        with pytest.raises(ReadFailedError) as caught:
-            consumed(node, copy)
-        assert caught.value.codes == ["digest_differs"], what
-    assert len(consumed(node, copy_of(own, tmp_path / "unchanged"))) == 3
+        assert failed_read(node, copy).codes == ["digest_differs"], what
+    copy = copy_of(own, tmp_path / "only the view")
+    copy.do("CREATE OR REPLACE VIEW released AS SELECT 7 AS n")
+    assert consumed(node, copy)["n"].tolist() == [1] * 3
 
 
 def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: Own) -> None:
@@ -113,15 +114,7 @@ def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: Own) -> Non
     own.do("UPDATE comity.versions SET number = 3 - number")
     assert [value for (value,) in own.ask("SELECT DISTINCT n FROM released")] == [2]
     # Which of both stands the node knows, not the database.
-    with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
-    assert caught.value.codes == ["digest_differs"]
-
-
-def test_a_view_that_was_changed_misleads_its_own_users_and_no_step(node: FakeNode, own: Own) -> None:
-    made_often(node, own, 1)
-    own.do("CREATE OR REPLACE VIEW released AS SELECT 7 AS n")
-    assert consumed(node, own)["n"].unique() == [1]
+    assert failed_read(node, own).codes == ["digest_differs"]
 
 
 TAMPERED_LISTS = [
@@ -146,9 +139,7 @@ def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
     for number, sql in enumerate(TAMPERED_LISTS):
         copy = copy_of(own, tmp_path / str(number))
         copy.do(sql)
-        with pytest.raises(ReadFailedError) as caught:
-            consumed(node, copy)
-        assert "Traceback" not in str(caught.value), sql
+        assert "Traceback" not in str(failed_read(node, copy)), sql
 
 
 def test_code_that_was_planted_in_a_database_reaches_no_other_file(node: FakeNode, own: Own) -> None:
@@ -158,9 +149,7 @@ def test_code_that_was_planted_in_a_database_reaches_no_other_file(node: FakeNod
     ((name,),) = own.ask("SELECT name FROM comity.versions")
     own.do(f"DROP VIEW released; DROP TABLE comity_versions.{name}")
     own.do(f"CREATE VIEW comity_versions.{name} AS SELECT * FROM read_csv('{secret}')")
-    with pytest.raises(ReadFailedError) as caught:
-        consumed(node, own)
-    assert "2718281828" not in str(caught.value)
+    assert "2718281828" not in str(failed_read(node, own))
 
 
 def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
@@ -177,23 +166,14 @@ def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
 def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
     storage = own.storage()
     slots = [Slot((f"asset_{number}",)) for number in range(8)]
-    failed: list[BaseException] = []
 
     def write(slot: Slot) -> None:
-        try:
-            staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
-            storage.verify(staged, PERMITTED, NOTHING)
-            storage.promote(slot, staged, b"{}")
-        except BaseException as exc:
-            failed.append(exc)
-            raise
+        staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
+        storage.verify(staged, PERMITTED, NOTHING)
+        storage.promote(slot, staged, b"{}")
 
-    threads = [threading.Thread(target=write, args=(slot,)) for slot in slots]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert failed == []
+    with ThreadPoolExecutor(len(slots)) as pool:
+        list(pool.map(write, slots))
     assert [own.ask(f"SELECT count(*) FROM {slot.path[0]}") for slot in slots] == [[(3,)]] * 8
 
 
@@ -333,14 +313,6 @@ def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode,
     assert own.tables() == 1
 
 
-def test_what_somebody_else_has_made_is_not_written_over(node: FakeNode, own: Own) -> None:
-    own.path.parent.mkdir()
-    own.do("CREATE TABLE released AS SELECT 7 AS mine")
-    result = materialize(node, returning(frame()), resources=own.resources())
-    assert "was not made by Comity" in failure(result, "released")[0]
-    assert own.ask("SELECT * FROM released") == [(7,)]
-
-
 def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
     with pytest.raises(ConfigError, match="cannot be shown"):
         own.storage().require_place(Slot(("released",), "a\x00b"))
@@ -392,14 +364,14 @@ def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
 # What somebody has put in the way
 
 
-def test_a_view_that_somebody_replaced_by_a_table_stops_the_next_write_before_it_is_recorded(
-    node: FakeNode, own: Own
-) -> None:
-    made_often(node, own, 1)
-    own.do("DROP VIEW released; CREATE TABLE released AS SELECT 7 AS mine")
+@pytest.mark.parametrize("versions", [0, 1])
+def test_a_table_in_the_place_of_the_view_stops_the_write(node: FakeNode, own: Own, versions: int) -> None:
+    own.path.parent.mkdir()
+    made_often(node, own, *range(versions))
+    own.do("DROP VIEW IF EXISTS released; CREATE TABLE released AS SELECT 7 AS mine")
     result = materialize(node, returning(frame()), resources=own.resources())
     assert "was not made by Comity: drop or rename it" in failure(result, "released")[0]
-    assert len(node.actuations) == 1
+    assert len(node.actuations) == versions
     assert own.ask("SELECT * FROM released") == [(7,)]
 
 
@@ -432,15 +404,11 @@ def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(ow
     assert own.ask(partitions) == [("a",), ("b",), ("c",)]
 
 
-@pytest.mark.parametrize(
-    "sql", ["DROP TABLE comity_versions.{name}", "ALTER TABLE comity_versions.{name} ADD COLUMN l INT[]"]
-)
-def test_a_version_before_that_cannot_be_read_is_none_that_is_kept(
-    node: FakeNode, own: Own, sql: str
-) -> None:
+@pytest.mark.parametrize("sql", ["DROP TABLE {}", "ALTER TABLE {} ADD COLUMN l INT[]", "UPDATE {} SET n = 7"])
+def test_a_changed_or_unreadable_version_is_not_put_back(node: FakeNode, own: Own, sql: str) -> None:
     digests = made_often(node, own, 1, 2)
     ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
-    own.do(sql.format(name=old))
+    own.do(sql.format(f"comity_versions.{old}"))
     assert not own.storage().put_back(RELEASED, digests[0])
     assert shown(own) == 2
     # The node wants the one before back at each start after a rollback: that keeps nobody from writing.

@@ -63,9 +63,7 @@ def test_a_partition_with_a_long_name_has_versions(tmp_path: Path, partition: st
     place = AssetFolder(tmp_path, shared=False, versions=2)
     path = place.path(["visits"], partition, "csv")
     for number in (1, 2):
-        staged, lock = place.stage(path, bytes([number]))
-        assert place.promote(path, staged, sidecar(number))
-        lock.release()
+        put(place, path, number)
     assert path.read_bytes() == b"\2"
     assert place.put_back(path, sha256(b"\1").hexdigest())
     assert path.read_bytes() == b"\1"
@@ -187,19 +185,12 @@ def test_a_key_that_begins_like_a_partition_is_refused() -> None:
         PLACE.path(["visits", "partition=north"], "", "csv")
 
 
-def test_a_file_appears_whole_and_replaces_what_was_there(tmp_path: Path) -> None:
+def test_a_write_replaces_a_file_whole_or_leaves_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = AssetFolder(tmp_path / "own", shared=False)
-    path = place.path(["a", "b"], "", "csv")
+    path = place.path(["b", "a"], "", "csv")
+    place.write(path, b"before")
     place.write(path, b"one")
-    place.write(path, b"two")
-    assert path.read_bytes() == b"two"
-    assert [each.name for each in path.parent.iterdir()] == ["b.csv"]
-
-
-def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = AssetFolder(tmp_path, shared=False)
-    path = place.path(["a"], "", "csv")
-    place.write(path, b"one")
+    assert list(path.parent.iterdir()) == [path]
 
     def full(handle: int) -> None:
         raise OSError(28, "No space left on device")
@@ -208,7 +199,7 @@ def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: p
     with pytest.raises(FileError, match=r"a\.csv cannot be written: No space left"):
         place.write(path, b"two")
     assert path.read_bytes() == b"one"
-    assert [each.name for each in tmp_path.iterdir()] == ["a.csv"]
+    assert [each.name for each in path.parent.iterdir()] == ["a.csv"]
 
 
 def test_reading_is_bounded_and_says_what_was_read(tmp_path: Path) -> None:

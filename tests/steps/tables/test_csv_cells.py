@@ -17,6 +17,12 @@ NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=
 ROWS = st.lists(st.tuples(st.text(max_size=6), st.text(max_size=6)), max_size=8)
 
 
+def frame_of(data: bytes) -> pd.DataFrame:
+    table = parse_table(data, "csv", as_arrow=False)
+    assert isinstance(table, pd.DataFrame)
+    return table
+
+
 def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
     names = column_names(data)
     found: dict[str, list[str | None]] = cells(data, names, names, **options).to_pydict()
@@ -68,8 +74,7 @@ def test_two_columns_of_one_name_are_two_columns() -> None:
 def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
     """`write.csv` of R writes the names of rows so."""
     data = b'"","time"\n"1",7\n'
-    table = parse_table(data, "csv", as_arrow=False)
-    assert isinstance(table, pd.DataFrame)
+    table = frame_of(data)
     assert column_names(data) == list(table.columns) == ["Unnamed: 0", "time"]
     assert csv_summary(data, [], adopted=True).names == ("Unnamed: 0", "time")
 
@@ -97,10 +102,7 @@ def test_a_row_may_be_longer_than_a_block() -> None:
 
 
 def test_readers_get_numbers_as_pandas_guesses_them() -> None:
-    table = parse_table(
-        b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n", "csv", as_arrow=False
-    )
-    assert isinstance(table, pd.DataFrame)
+    table = frame_of(b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n")
     assert (table["n"].sum(), table["share"].isna().tolist(), table["ok"].sum()) == (15, [True, False], 1)
     assert table["large"][0] == 2**64 - 1
 
@@ -108,8 +110,7 @@ def test_readers_get_numbers_as_pandas_guesses_them() -> None:
 def test_texts_that_look_like_numbers_stay_texts_for_readers() -> None:
     """Codes of countries, postcodes and articles."""
     written = b"country,postcode,code,day\nNA,01067,1E10,2024-03-05\nDE,10115,22,\n"
-    table = parse_table(written, "csv", as_arrow=False)
-    assert isinstance(table, pd.DataFrame)
+    table = frame_of(written)
     assert table.fillna("").to_numpy().tolist() == [
         ["NA", "01067", "1E10", "2024-03-05"],
         ["DE", "10115", "22", ""],
@@ -137,6 +138,5 @@ def test_texts_that_a_step_returns_are_the_same_texts_in_the_next(*, as_arrow: b
 
 def test_a_missing_text_of_r_is_missing() -> None:
     """R writes names and texts in quotes, and `NA` without quotes."""
-    table = parse_table(b'"","site"\n"1","a"\n"2",NA\n', "csv", as_arrow=False)
-    assert isinstance(table, pd.DataFrame)
+    table = frame_of(b'"","site"\n"1","a"\n"2",NA\n')
     assert table["site"].isna().tolist() == [False, True]

@@ -6,7 +6,6 @@ import datetime as dt
 import io
 import subprocess
 import sys
-from collections.abc import Callable
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -369,19 +368,12 @@ def test_an_index_that_holds_data_is_an_error(index: pd.Index) -> None:
 
 def test_row_numbers_are_no_data_however_a_table_was_made() -> None:
     frame = pd.DataFrame({"n": [3, 1, 2]})
-    made: list[Callable[[], pd.DataFrame]] = [
-        lambda: frame[1:],
-        lambda: frame[frame["n"] > 1],
-        lambda: frame.sort_values("n"),
-        lambda: pd.concat([frame, frame]),
-        lambda: pd.concat([pd.DataFrame(columns=["n"]), frame]),
-        lambda: frame.convert_dtypes().dropna(),
-        lambda: pd.DataFrame(columns=["n"]),
-        lambda: frame[:0],
-    ]
-    for make in made:
-        back = again(make())
-        assert back["n"].tolist() == make()["n"].tolist()
+    filtered = [frame[1:], frame[:0], frame[frame["n"] > 1], frame.convert_dtypes().dropna()]
+    empty = pd.DataFrame(columns=["n"])
+    joined = [pd.concat([first, frame]) for first in (frame, empty)]
+    for table in (*filtered, *joined, frame.sort_values("n"), empty):
+        back = again(table.copy())
+        assert back["n"].tolist() == table["n"].tolist()
         assert back.index.equals(pd.RangeIndex(len(back)))
 
 
