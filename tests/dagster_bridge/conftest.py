@@ -8,6 +8,7 @@ import dagster as dg
 import pytest
 
 from dagster_databases import close_databases, quick_databases
+from fake_node import FakeNode, execute
 from step_fixtures import bench, home, node, place, quiet_dagster
 
 __all__ = ["bench", "home", "node", "place", "quiet_dagster"]
@@ -29,3 +30,9 @@ def databases_of_the_test() -> Iterator[None]:
 def instance() -> Iterator[dg.DagsterInstance]:
     with dg.DagsterInstance.ephemeral() as instance:
         yield instance
+
+
+@pytest.fixture
+def permitting(node: FakeNode) -> None:
+    """The node permits every step for which the test sets no other decision."""
+    node.otherwise = execute

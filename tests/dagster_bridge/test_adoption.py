@@ -1,7 +1,7 @@
 """`comity adopt`: data from before a project was governed enter lineage, and governed steps read them."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -132,8 +132,8 @@ def test_assets_for_different_purposes_have_a_statement_each(tmp_path: Path) -> 
     assert stated == [("care", ["a", "c"]), ("research", ["b"])]
 
 
-def runner(project: Path) -> Callable[..., dg.ExecuteInProcessResult]:
-    """Load a project, and return what makes some of its assets."""
+def runner(project: Path) -> Callable[..., Awaitable[dg.ExecuteInProcessResult]]:
+    """Load a project, and return a function that makes some of its assets in a thread."""
     scope: dict[str, Any] = {"__file__": str(project), "__name__": "definitions"}
     exec(compile(project.read_text(), project, "exec"), scope)  # noqa: S102  # as Dagster loads it
     job = scope["defs"].resolve_implicit_global_asset_job_def()
@@ -145,7 +145,7 @@ def runner(project: Path) -> Callable[..., dg.ExecuteInProcessResult]:
                 asset_selection=keys, partition_key=partition, raise_on_error=False, instance=instance
             )
 
-    return run
+    return lambda *names, **options: trio.to_thread.run_sync(functools.partial(run, *names, **options))
 
 
 @pytest.mark.slow
@@ -168,15 +168,9 @@ async def test_data_of_before_enter_lineage_and_are_read(
         run = runner(project)
 
         with ungoverned_tests():
-            assert (
-                await trio.to_thread.run_sync(
-                    functools.partial(run, "plain/a", "released", "pooled", "forbidden/x")
-                )
-            ).success
+            assert (await run("plain/a", "released", "pooled", "forbidden/x")).success
             for day in ("2026-01-01", "2026-01-02"):
-                assert (
-                    await trio.to_thread.run_sync(functools.partial(run, "plain/days", partition=day))
-                ).success
+                assert (await run("plain/days", partition=day)).success
         wish = {"home": home, "select": "*", "file": str(project)}
         adopted = functools.partial(trio.to_thread.run_sync, functools.partial(adopt, say=lambda _: None))
         report = await adopted(wish)
@@ -202,13 +196,13 @@ async def test_data_of_before_enter_lineage_and_are_read(
             adopt(wish | {"select": "plain/a, days or file"}, lambda _: None)
         again = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
         assert (again["adopted"], again["known"]) == ([], 7)
-        result = await trio.to_thread.run_sync(functools.partial(run, "plain/all"))
+        result = await run("plain/all")
         assert result.success, failure(result, "plain__all")
         said = materialized(result)["plain/all"]
         assert len(said["comity/inputs"]) == 6
         assert said["comity/inputs_not_bound"] == ["plain/nowhere"]
         (tmp_path / "external.csv").write_text("n\n2\n")
-        result = await trio.to_thread.run_sync(functools.partial(run, "plain/all"))
+        result = await run("plain/all")
         assert "plain/external is not admitted" in failure(result, "plain__all")[0]
         # Adopted again, a changed source is what it is now, and data whose place is named since are bound.
         named = f'"nowhere"], metadata={{"comity/data": "{tmp_path}/external.csv"}})'

@@ -171,6 +171,10 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
     store = Kept(place=str(project / "production"))
     refused = dg.materialize([alone], resources={"io_manager": store}, raise_on_error=False)
     assert "its IO manager (Kept) could replace production's data" in errors(refused)
+    folder = dg.FilesystemIOManager(base_dir=str(project / "production"))
+    refused = dg.materialize([alone], resources={"io_manager": folder}, raise_on_error=False)
+    assert "could replace production's data" in errors(refused)
+    assert not (project / "production/alone").exists()
 
     # An error in the rules is named with its place, and nothing runs under the rules from before.
     write_rules(project, RULES + "forbid(")
@@ -396,17 +400,3 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
     with step(outputs=["monthly_export"], code_root=project) as monthly:
         monthly.write("monthly_export", pd.read_csv(project / "people.csv"))
     assert monthly.versions[0].columns_withheld == ("email",)
-
-
-@pytest.mark.slow
-def test_a_run_with_a_folder_of_production_does_not_begin(project: Path) -> None:
-    @dg.asset
-    def alone() -> int:
-        return 1
-
-    write_rules(project)
-    govern(dg.Definitions([alone]), code_root=project)
-    store = dg.FilesystemIOManager(base_dir=str(project / "production"))
-    refused = dg.materialize([alone], resources={"io_manager": store}, raise_on_error=False)
-    assert "could replace production's data" in errors(refused)
-    assert not (project / "production/alone").exists()

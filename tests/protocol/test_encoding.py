@@ -80,12 +80,10 @@ def test_what_is_written_is_read_back(value: Any) -> None:
     data = encode(value)
     assert decode_value(data, MIB) == value
     assert pack(decode_value(data, MIB)) == data
-
-
-@pytest.mark.slow
-@given(values)
-def test_another_writer_writes_the_same_bytes(value: Any) -> None:
-    assert encode(value) == reference_encode(value)
+    # A form that is read straight into its type is compared with the bytes that msgspec writes.
+    assert data == reference_encode(value) == msgspec.msgpack.Encoder(order="sorted").encode(value)
+    with pytest.raises(DecodeError):
+        decode_value(data[:-1], MIB)
 
 
 @pytest.mark.slow
@@ -119,13 +117,6 @@ def test_another_order_of_keys_is_rejected(value: dict[str, int], dice: Any) -> 
 def test_no_byte_may_follow(value: Any, more: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_value(encode(value) + more, MIB)
-
-
-@pytest.mark.slow
-@given(values)
-def test_no_byte_may_be_missing(value: Any) -> None:
-    with pytest.raises(DecodeError):
-        decode_value(encode(value)[:-1], MIB)
 
 
 # What cannot be said

@@ -55,42 +55,6 @@ def parts(info: mi.Type, path: str, depth: int) -> Iterator[tuple[str, mi.Type, 
             pass
 
 
-@pytest.mark.slow
-def test_no_form_holds_a_float_or_anything_outside_of_the_model() -> None:
-    allowed = (
-        mi.BoolType | mi.IntType | mi.StrType | mi.BytesType | mi.LiteralType | mi.EnumType | mi.NoneType
-        | mi.VarTupleType | mi.TupleType | mi.DictType | mi.UnionType | mi.StructType
-    )  # fmt: skip
-    for form in FORMS:
-        strange = [
-            (path, info)
-            for path, info, _ in parts(mi.type_info(form), form.__name__, 0)
-            if not isinstance(info, allowed)
-        ]
-        assert strange == [], form
-
-
-@pytest.mark.slow
-def test_every_integer_is_bounded_within_64_bits() -> None:
-    for form in FORMS:
-        for path, info, _ in parts(mi.type_info(form), form.__name__, 0):
-            if isinstance(info, mi.IntType):
-                high = info.le if info.le is not None else info.lt
-                assert info.ge is not None, path
-                assert high is not None, path
-                assert INT_MIN <= info.ge < high <= INT_MAX, path
-            if isinstance(info, mi.LiteralType):
-                assert all(type(value) in (int, str) for value in info.values), path
-
-
-@pytest.mark.slow
-def test_every_byte_string_is_bounded() -> None:
-    for form in FORMS:
-        for path, info, _ in parts(mi.type_info(form), form.__name__, 0):
-            if isinstance(info, mi.BytesType):
-                assert info.max_length is not None, path
-
-
 def test_every_optional_field_is_empty_by_default() -> None:
     """Then `decode` can tell that a field is written although it is empty, known or not."""
     for form in FORMS:
@@ -112,10 +76,24 @@ def test_none_is_never_written() -> None:
 
 
 @pytest.mark.slow
-def test_every_form_fits_the_depth() -> None:
+def test_every_part_of_a_form_is_in_the_model_and_bounded() -> None:
+    allowed = (
+        mi.BoolType | mi.IntType | mi.StrType | mi.BytesType | mi.LiteralType | mi.EnumType | mi.NoneType
+        | mi.VarTupleType | mi.TupleType | mi.DictType | mi.UnionType | mi.StructType
+    )  # fmt: skip
     for form in FORMS:
-        deepest = max(depth for _, _, depth in parts(mi.type_info(form), form.__name__, 0))
-        assert deepest <= 10 < DEPTH_MAX, form
+        for path, info, depth in parts(mi.type_info(form), form.__name__, 0):
+            assert isinstance(info, allowed), path
+            assert depth <= 10 < DEPTH_MAX, path
+            if isinstance(info, mi.IntType):
+                high = info.le if info.le is not None else info.lt
+                assert info.ge is not None, path
+                assert high is not None, path
+                assert INT_MIN <= info.ge < high <= INT_MAX, path
+            if isinstance(info, mi.LiteralType):
+                assert all(type(value) in (int, str) for value in info.values), path
+            if isinstance(info, mi.BytesType):
+                assert info.max_length is not None, path
 
 
 def test_forms_are_frozen_and_leave_out_what_is_empty() -> None:

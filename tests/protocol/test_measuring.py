@@ -55,13 +55,6 @@ def _arrays(value: Any) -> list[list[Any]]:
     return []
 
 
-@pytest.mark.slow
-@given(values)
-def test_both_writers_spell_alike(value: Any) -> None:
-    """A form that is read straight into its type is compared with what msgspec writes: it has to be what we write."""
-    assert msgspec.msgpack.Encoder(order="sorted").encode(value) == encode(value)
-
-
 @given(st.integers(-(2**63), 2**63 - 1))
 def test_both_writers_spell_integers_alike(number: int) -> None:
     assert msgspec.msgpack.encode(number) == msgpack.packb(number)

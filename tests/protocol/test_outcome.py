@@ -114,25 +114,13 @@ def test_a_set_of_indices_has_one_spelling(ranges: Ranges) -> None:
 # The meet
 
 
-@given(outcomes)
-def test_the_meet_is_idempotent(one: Outcome) -> None:
-    assert joined(one, one) == one
-
-
-@given(outcomes, outcomes)
-def test_the_meet_is_commutative(left: Outcome, right: Outcome) -> None:
-    assert encode(joined(left, right)) == encode(joined(right, left))
-
-
 @given(outcomes, outcomes, outcomes)
-def test_the_meet_is_associative(left: Outcome, middle: Outcome, right: Outcome) -> None:
+def test_the_meet_keeps_the_laws_of_a_lattice(left: Outcome, middle: Outcome, right: Outcome) -> None:
     """Also in causes: what is said must not depend on which bundle was asked first."""
     assert encode(joined(joined(left, middle), right)) == encode(joined(left, joined(middle, right)))
-
-
-@given(outcomes)
-def test_execute_is_the_top(one: Outcome) -> None:
-    assert joined(execute(FULL), one) == one
+    assert encode(joined(left, right)) == encode(joined(right, left)), "commutative"
+    assert joined(left, left) == left, "idempotent"
+    assert joined(execute(FULL), left) == left, "execute is the top"
 
 
 @given(outcomes, outcomes)

@@ -54,6 +54,11 @@ def admitted(place: Path, by: Path, name: str, *more: str | Path, status: int = 
     return out if status == 0 else said.json["error"]["message"]
 
 
+def refusal_to_sign(home: Home, draft: Path) -> str:
+    refused = comity("coalition", "sign", draft, "--home", home.path, "--yes", "--json", status=2)
+    return refused.json["error"]["message"]
+
+
 @pytest.mark.slow
 def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     """Signing the first one again is signing once; a second is refused, and stays as it was."""
@@ -63,8 +68,7 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     for _ in range(2):
         comity("coalition", "sign", first, "--home", south.path, "--yes")
     before = second.read_text()
-    refused = comity("coalition", "sign", second, "--home", south.path, "--yes", "--json", status=2)
-    assert "two successors" in refused.json["error"]["message"]
+    assert "two successors" in refusal_to_sign(south, second)
     assert second.read_text() == before
     # Nor does it draft one of its own then, by whichever command; nothing is written.
     assert "two successors" in admitted(place, south.path, "board.example", status=2)
@@ -75,8 +79,7 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     assert not (place / "c.toml").exists()
     # Whose note is damaged signs nothing.
     south.signed_successors.write_text("{")
-    refused = comity("coalition", "sign", first, "--home", south.path, "--yes", "--json", status=2)
-    assert "signed-successors.json" in refused.json["error"]["message"]
+    assert "signed-successors.json" in refusal_to_sign(south, first)
 
 
 @pytest.mark.slow
@@ -86,8 +89,7 @@ def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None
     theirs = admitted(place, homes[SOUTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, "board.example")
-    refused = comity("coalition", "sign", theirs, "--home", homes[NORTH].path, "--yes", "--json", status=2)
-    assert "two successors" in refused.json["error"]["message"]
+    assert "two successors" in refusal_to_sign(homes[NORTH], theirs)
 
 
 def in_the_name_of(place: Path, author: Home, signer: Home, name: str, *, author_signs: bool) -> Path:
@@ -115,8 +117,7 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
         in_the_name_of(place, north, south, name, author_signs=True) for name in (INSTITUTE, "board.example")
     )
     comity("coalition", "sign", one, "--home", north.path, "--yes")
-    refused = comity("coalition", "sign", other, "--home", north.path, "--yes", "--json", status=2)
-    assert "two successors" in refused.json["error"]["message"]
+    assert "two successors" in refusal_to_sign(north, other)
     # Nor does it draft another then: that it drafted the first is what the file says.
     assert "two successors" in admitted(place, north.path, "board.example", status=2)
 
@@ -127,8 +128,7 @@ def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None
     first = admitted(place, north.path, INSTITUTE)
     comity("coalition", "sign", first, "--home", north.path, "--yes")
     second = admitted(place, north.path, "board.example")
-    refused = comity("coalition", "sign", first, "--home", north.path, "--yes", "--json", status=2)
-    assert "two successors" in refused.json["error"]["message"]
+    assert "two successors" in refusal_to_sign(north, first)
     comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
@@ -172,10 +172,7 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
     north, south = homes[NORTH], homes[SOUTH]
     forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
     for home in (north, south):
-        refused = comity("coalition", "sign", forged, "--home", home.path, "--yes", "--json", status=2)
-        assert (
-            f"names {NORTH} as its author, but {NORTH} has not signed it" in refused.json["error"]["message"]
-        )
+        assert f"names {NORTH} as its author, but {NORTH} has not signed it" in refusal_to_sign(home, forged)
         assert not home.signed_successors.exists()
 
 

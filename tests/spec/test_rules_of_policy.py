@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import cedarpy
@@ -149,6 +150,14 @@ class Answer:
     diagnostics: Diagnostics
 
 
+def answer_with(monkeypatch: pytest.MonkeyPatch, answers: list[Answer]) -> None:
+    """Let the engine's library give these answers to every request."""
+    engine = SimpleNamespace(
+        Entities=cedarpy.Entities, is_authorized_batch=lambda requests, *_: answers * len(requests)
+    )
+    monkeypatch.setattr(policy_engine, "_cedarpy", engine)
+
+
 RULE = '@id("a") permit (principal, action, resource) when { context.tier > 0 };'
 
 
@@ -172,30 +181,12 @@ def test_an_engine_that_decides_nothing_or_fails_gives_a_fault(
     """Never an outcome: neither a refusal nor a permission rests on such an answer."""
     rules = compile_rules(RULE)
 
-    class Engine:
-        """The engine's library, with this answer to every request."""
-
-        Entities = cedarpy.Entities
-
-        @staticmethod
-        def is_authorized_batch(requests: list[Any], *_: object) -> list[Answer]:
-            return [answer for _ in requests]
-
-    monkeypatch.setattr(policy_engine, "_cedarpy", Engine)
+    answer_with(monkeypatch, [answer])
     assert evaluate(rules, REQUEST) == PolicyFault(code)
 
 
 def test_an_engine_that_answers_fewer_requests_gives_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Engine:
-        """The engine's library, silent."""
-
-        Entities = cedarpy.Entities
-
-        @staticmethod
-        def is_authorized_batch(*_: object) -> list[Answer]:
-            return []
-
-    monkeypatch.setattr(policy_engine, "_cedarpy", Engine)
+    answer_with(monkeypatch, [])
     assert evaluate(compile_rules(RULE), REQUEST) == PolicyFault("policy_no_decision")
 
 

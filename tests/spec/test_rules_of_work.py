@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import pytest
-import trio
 
 from comity.node.client.forms import (
     ActuationAnswer,
@@ -26,14 +25,10 @@ from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
 from comity.protocol.exchange.frames import AskFrame, VoteFrame, decode_answer, encode_frame
 from comity.protocol.writing.identifiers import sha256
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from nodes import RunningNode, running
 from world import ENGINES, FOUR, NORTH, SOUTH, START, World
-
-
-@pytest.fixture
-def autojump(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    return autojump_clock
 
 
 @asynccontextmanager
@@ -85,7 +80,7 @@ async def made(node: RunningNode, answer: StepAnswer, start: str) -> ActuationAn
 
 @pytest.mark.slow
 async def test_a_start_is_on_disk_before_work_begins(
-    autojump: object, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever is told of a start has it in a durable transaction that has ended."""
     durably: set[bytes] = set()
@@ -109,7 +104,7 @@ async def test_a_start_is_on_disk_before_work_begins(
         assert bytes.fromhex(begun.start) in durably
 
 
-async def test_what_comes_during_the_work_stops_its_promotion(autojump: object) -> None:
+async def test_what_comes_during_the_work_stops_its_promotion(autojump_clock: object) -> None:
     async with north_of_four() as (world, north):
         answer = await permitted(north, world, "run-1")
         begun = await started(north, answer)
@@ -120,7 +115,7 @@ async def test_what_comes_during_the_work_stops_its_promotion(autojump: object) 
         assert caught.value.code == "adverse_held"
 
 
-async def test_of_runs_that_overlap_the_first_has_the_slot(autojump: object) -> None:
+async def test_of_runs_that_overlap_the_first_has_the_slot(autojump_clock: object) -> None:
     """Both were permitted for one slot. The other is stopped before its start, and before its promotion."""
     async with north_of_four() as (world, north):
         first, second, third = [await permitted(north, world, f"run-{n}") for n in (1, 2, 3)]
@@ -134,24 +129,10 @@ async def test_of_runs_that_overlap_the_first_has_the_slot(autojump: object) -> 
         assert caught.value.code == "slot_taken"
 
 
-class Standing:
-    """A clock that stands."""
-
-    started = START - 3600
-
-    def now(self) -> int:
-        return START
-
-    def seconds(self) -> float:
-        return float(START)
-
-    def monotonic(self) -> float:
-        return 0.0
-
-
 def core_of(world: World, name: str) -> CoalitionCore:
     identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
-    core = CoalitionCore(identity, MemoryStore(bytes(16)), Standing(), ENGINES, (world.genesis,))
+    clock = ManualClock(START, started=START - 3600)
+    core = CoalitionCore(identity, MemoryStore(bytes(16)), clock, ENGINES, (world.genesis,))
     core.admit(world.common)
     core.drain()
     return core

@@ -78,6 +78,15 @@ def frame(rows: int = ROWS) -> pd.DataFrame:
     return pd.DataFrame({"n": range(rows), "sex": [each % 2 for each in range(rows)]})
 
 
+def writing(own: Own) -> dg.AssetsDefinition:
+    @dg.asset(name="released")
+    def written() -> WrittenFile:
+        frame().to_parquet(own.scratch)
+        return WrittenFile(own.scratch)
+
+    return written
+
+
 @pytest.fixture
 def released() -> dg.AssetsDefinition:
     @dg.asset
@@ -85,6 +94,22 @@ def released() -> dg.AssetsDefinition:
         return frame()
 
     return released
+
+
+@pytest.fixture
+def seen() -> list[int]:
+    """The numbers of rows that `counted` has read."""
+    return []
+
+
+@pytest.fixture
+def counted(seen: list[int]) -> dg.AssetsDefinition:
+    @dg.asset
+    def counted(released: pd.DataFrame) -> pd.DataFrame:
+        seen.append(len(released))
+        return released
+
+    return counted
 
 
 @pytest.mark.quick
@@ -110,13 +135,7 @@ def test_a_dry_run_is_verified_recorded_and_taken_away(
 @pytest.mark.quick
 def test_a_dry_run_that_breaks_its_permit_says_so(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("dry_run", restricted(["n"]))
-
-    @dg.asset(name="released")
-    def written() -> WrittenFile:
-        frame().to_parquet(own.scratch)
-        return WrittenFile(own.scratch)
-
-    result = materialize(node, written, resources=own.resources)
+    result = materialize(node, writing(own), resources=own.resources)
     assert "is discarded" in failure(result, "released")[0]
     (said,) = node.discards
     assert (said.passed, [cause.code for cause in said.causes]) == (False, ["staged_column_not_permitted"])
@@ -139,13 +158,7 @@ def test_what_is_made_apart_leaves_what_readers_see_as_it_was(
 
 def test_a_sample_of_what_the_work_wrote_by_itself(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("sampled")
-
-    @dg.asset(name="released")
-    def written() -> WrittenFile:
-        frame().to_parquet(own.scratch)
-        return WrittenFile(own.scratch)
-
-    assert materialize(node, written, resources=own.resources).success
+    assert materialize(node, writing(own), resources=own.resources).success
     assert len(pd.read_parquet(own.file(way="sampled"))) == SAMPLE_ROWS_MAX
 
 
@@ -164,15 +177,8 @@ def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
 
 
 def test_the_next_step_of_the_way_reads_what_the_step_before_made(
-    node: FakeNode, own: Own, released: dg.AssetsDefinition
+    counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
-    seen: list[int] = []
-
-    @dg.asset
-    def counted(released: pd.DataFrame) -> pd.DataFrame:
-        seen.append(len(released))
-        return released
-
     assert materialize(node, released, resources=own.resources).success
     for name in ("released", "counted"):
         node.decisions[name] = in_way("sampled")
@@ -184,14 +190,13 @@ def test_the_next_step_of_the_way_reads_what_the_step_before_made(
 
 @pytest.mark.quick
 def test_what_is_read_apart_is_not_published(
-    node: FakeNode, own: Own, released: dg.AssetsDefinition, monkeypatch: pytest.MonkeyPatch
+    counted: dg.AssetsDefinition,
+    node: FakeNode,
+    own: Own,
+    released: dg.AssetsDefinition,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("COMITY_HOME", str(node.home))
-
-    @dg.asset
-    def counted(released: pd.DataFrame) -> pd.DataFrame:
-        return released
-
     node.governs("*")
     assert materialize(node, released, resources=own.resources).success
     (copy,) = own.exchange.rglob("released.parquet")
@@ -203,15 +208,8 @@ def test_what_is_read_apart_is_not_published(
 
 
 def test_a_preview_is_kept_beside_production_and_read_in_the_preview_alone(
-    node: FakeNode, own: Own, released: dg.AssetsDefinition
+    counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
-    seen: list[int] = []
-
-    @dg.asset
-    def counted(released: pd.DataFrame) -> pd.DataFrame:
-        seen.append(len(released))
-        return released
-
     assert materialize(node, released, resources=own.resources).success
     before = own.everything()
     production = own.file().read_bytes()
@@ -257,15 +255,8 @@ def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
 
 
 def test_without_something_apart_the_version_that_stands_is_read(
-    node: FakeNode, own: Own, released: dg.AssetsDefinition
+    counted: dg.AssetsDefinition, seen: list[int], node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
-    seen: list[int] = []
-
-    @dg.asset
-    def counted(released: pd.DataFrame) -> pd.DataFrame:
-        seen.append(len(released))
-        return released
-
     assert materialize(node, released, resources=own.resources).success
     node.decisions["counted"] = in_way("isolated")
     assert materialize(node, released, counted, select=["counted"], resources=own.resources).success

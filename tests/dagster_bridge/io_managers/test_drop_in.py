@@ -15,11 +15,12 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 from dagster_runs import failure, materialize
-from fake_node import FakeNode, execute, ungoverned
+from fake_node import FakeNode, ungoverned
 
 pytestmark = [
     pytest.mark.slow_file,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+    pytest.mark.usefixtures("permitting"),
 ]
 
 STORES = ["files", "duckdb"]
@@ -73,7 +74,6 @@ def test_the_next_step_gets_the_kind_of_table_that_it_names_or_that_was_returned
     assets += [reading(f"after_{name}", name) for name in returned]
     assets += [reading(kind.__name__, "query", kind) for kind in named]
     assets += [reading("perhaps", "pandas", Optional[pl.DataFrame])]  # noqa: UP045  # as Dagster names it
-    node.otherwise = execute
     assert materialize(node, *assets, resources=resources(store, tmp_path)).success
     expected = {f"after_{name}": kind for name, (_, kind) in returned.items()}
     expected |= {kind.__name__: kind for kind in named} | {"perhaps": pl.DataFrame}
@@ -102,7 +102,6 @@ def sales(*days: str) -> pd.DataFrame:
 def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_table(
     node: FakeNode, tmp_path: Path, store: str
 ) -> None:
-    node.otherwise = execute
     reading, table = Readers(), sales(KEYS[2], KEYS[0], KEYS[2])
     made: dict[str, Any] = {
         "frame": table,
@@ -153,7 +152,6 @@ def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_ta
 def test_a_table_that_cannot_be_split_is_not_written(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, metadata: Mapping[str, str], words: str
 ) -> None:
-    node.otherwise = execute
     made = returning("sales", table, **{**BY_DAY, "metadata": metadata})
     result = materialize(node, made, tags=RANGE, resources=resources("files", tmp_path))
     assert words in failure(result, "sales")[0]
@@ -163,7 +161,6 @@ def test_a_table_that_cannot_be_split_is_not_written(
 def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
     node: FakeNode, tmp_path: Path
 ) -> None:
-    node.otherwise = execute
     reading, made = Readers(), returning("sales", {KEYS[1]: sales(KEYS[1])}, **BY_DAY)
     allowed = {"metadata": {"allow_missing_partitions": True}}
     asking = [
@@ -184,7 +181,6 @@ def test_partitions_that_are_not_there_yet_are_left_out_if_the_input_allows_it(
 
 @pytest.mark.parametrize("store", STORES)
 def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: Path, store: str) -> None:
-    node.otherwise = execute
     reading, table = Readers(), pd.DataFrame({"id": [1], "name": ["x"], "income": [1.0]})
     asking = [
         reading("some", "people", metadata={"columns": ["name", "id"]}),
@@ -224,7 +220,6 @@ def test_an_asset_that_no_policy_covers_keeps_any_value(node: FakeNode, tmp_path
 def test_the_group_can_read_tables_only_if_the_project_says_so(
     node: FakeNode, tmp_path: Path, *, group: bool
 ) -> None:
-    node.otherwise = execute
     database = GovernedDuckDBIOManager(database=str(tmp_path / "db" / "study.duckdb"), group_readable=group)
     files = GovernedFilesIOManager(base=str(tmp_path / "own"), group_readable=group)
     assets = [returning("a", TABLE), returning("b", TABLE, io_manager_key="files")]

@@ -7,7 +7,6 @@ import hashlib
 import runpy
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,18 +24,16 @@ from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
 from example_project import definitions
-from fake_node import FakeNode, execute, fake_home, restricted, ungoverned
+from fake_node import FakeNode, restricted, ungoverned
 
-pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+    pytest.mark.usefixtures("permitting"),
+]
 
 COLUMNS = ["time", "sex"]
 SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
-
-
-@pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
 
 
 @pytest.fixture

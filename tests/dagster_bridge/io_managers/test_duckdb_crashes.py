@@ -18,10 +18,14 @@ from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.input_asset import StoredAsset
 from duckdb_tables import Own, consumed
-from fake_node import FakeNode, execute, fake_home
+from fake_node import FakeNode
 from forking import WITHOUT_THREADS
 
-pytestmark = [pytest.mark.filterwarnings("ignore::dagster.BetaWarning"), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+    pytest.mark.slow,
+    pytest.mark.usefixtures("permitting"),
+]
 
 ROWS = 20_000
 """Of a version in which death comes at any moment: enough for the disk to be busy for a while."""
@@ -30,12 +34,6 @@ STAGED, RECORDED = 9, 14
 """Calls after which a new version is staged, and recorded as well."""
 
 PROGRAM = str(Path(__file__).parents[2] / "support/mortal_database.py")
-
-
-@pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
 
 
 @pytest.fixture

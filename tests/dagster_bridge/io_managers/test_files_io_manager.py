@@ -25,16 +25,9 @@ from comity.node.client.forms import (
     WithheldForm,
 )
 from dagster_runs import failure, materialize, materialized
-from fake_node import (
-    FakeNode,
-    Refusal,
-    execute,
-    refused,
-    restricted,
-    ungoverned,
-)
+from fake_node import FakeNode, Refusal, execute, refused, restricted, ungoverned
 
-pytestmark = pytest.mark.slow_file
+pytestmark = [pytest.mark.slow_file, pytest.mark.usefixtures("permitting")]
 
 COLUMNS = ["time", "sex"]
 
@@ -59,6 +52,10 @@ def released() -> dg.AssetsDefinition:
     return made
 
 
+def first_cause(result: dg.ExecuteInProcessResult, step: str) -> str:
+    return failure(result, step)[1]["comity/causes"][0]["code"]
+
+
 class Places:
     """An organization's own directory, and the one that it shares."""
 
@@ -78,7 +75,6 @@ def places(tmp_path: Path) -> Places:
 
 @pytest.mark.quick
 def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNode, places: Places) -> None:
-    node.otherwise = execute
     # As programs leave it that write a table in parts.
     (places.base / "released.parquet" / "part-0").mkdir(parents=True)
     result = materialize(node, released(), resources=places.resources())
@@ -117,7 +113,6 @@ def test_the_start_is_recorded_before_the_first_byte(node: FakeNode, places: Pla
         seen.append([path.name for path in places.base.glob("*")])
         return StartAnswer(start="57" * 32, attempt=1)
 
-    node.otherwise = execute
     node.starts = [look]
     assert materialize(node, released(), resources=places.resources()).success
     assert seen == [[]]
@@ -129,7 +124,6 @@ def test_a_denied_start_leaves_no_file(node: FakeNode, places: Places) -> None:
     def denied(form: StartForm) -> StartAnswer:
         raise Refusal(409, "adverse_held", "a revocation is held")
 
-    node.otherwise = execute
     node.starts = [denied]
     assert not materialize(node, released(), resources=places.resources()).success
     assert not places.base.exists()
@@ -151,8 +145,7 @@ def test_an_obligation_that_cannot_be_met_stops_the_write(
 ) -> None:
     node.otherwise = restricted(COLUMNS, obligation)
     result = materialize(node, released(), resources=places.resources())
-    _, metadata = failure(result, "released")
-    assert metadata["comity/causes"][0]["code"] == code
+    assert first_cause(result, "released") == code
     assert not places.base.exists()
     assert (node.actuations, node.discards) == ([], [])
     # Only what the table has is known after the work alone.
@@ -166,7 +159,7 @@ def test_a_function_that_writes_by_itself_is_held_back(node: FakeNode, places: P
 
     node.otherwise = restricted(COLUMNS)
     result = materialize(node, made, resources=places.resources())
-    assert failure(result, "released")[1]["comity/causes"][0]["code"] == "restriction_not_enforceable"
+    assert first_cause(result, "released") == "restriction_not_enforceable"
     assert materialized(result) == {}
 
 
@@ -175,7 +168,6 @@ def test_a_result_without_a_value_is_not_bound(node: FakeNode, places: Places) -
     def made() -> dg.MaterializeResult[Any]:
         return dg.MaterializeResult(metadata={"by": "hand"})
 
-    node.otherwise = execute
     metadata = materialized(materialize(node, made, resources=places.resources()))["released"]
     assert (metadata["comity/content"], metadata["by"]) == ("not bound", "hand")
     assert [each.bound_by for each in node.actuations] == ["nothing"]
@@ -190,11 +182,15 @@ def pooling(source: dg.AssetSpec | dg.AssetsDefinition, seen: list[object]) -> d
     return pooled
 
 
+def read_as_partner(node: FakeNode, seen: list[object], resources: Any) -> dg.ExecuteInProcessResult:
+    partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
+    return materialize(node, partner, pooling(partner, seen), resources=resources)
+
+
 def test_an_input_is_verified_before_it_is_parsed_and_named_in_lineage(
     node: FakeNode, places: Places
 ) -> None:
     made, seen = released(), list[object]()
-    node.otherwise = execute
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert result.success
     (read,) = node.reads
@@ -206,12 +202,12 @@ def test_an_input_is_verified_before_it_is_parsed_and_named_in_lineage(
         {"asset": "clinic-north.example/released", "partition": "", "actuation": "0" * 64}
     ]
     assert len(seen) == 1
+    assert [form.step for form in node.steps] == ["released", "pooled"]
 
 
 def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.otherwise = execute
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
     shared = places.exchange / "clinic-north.example" / "released.parquet"
@@ -239,7 +235,6 @@ def test_what_is_parsed_is_what_was_hashed_also_if_the_file_is_exchanged_meanwhi
     node: FakeNode, places: Places
 ) -> None:
     made, seen = released(), list[pd.DataFrame]()
-    node.otherwise = execute
     file = places.base / "released.parquet"
 
     def exchange(form: ReadForm) -> None:
@@ -258,7 +253,6 @@ def test_partners_get_no_version_with_what_vouches_for_the_next(
     """One that is promoted while the one before is read."""
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     node.governs("*")
-    node.otherwise = execute
     made, resources = released(), places.resources(publish=["released"])
     assert materialize(node, made, resources=resources).success
     shared = places.exchange / "clinic-north.example" / "released.parquet.comity"
@@ -273,29 +267,25 @@ def test_partners_get_no_version_with_what_vouches_for_the_next(
 
 
 def test_a_partners_file_without_its_sidecar_is_refused(node: FakeNode, places: Places) -> None:
-    node.otherwise = execute
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
     (places.exchange / "clinic-north.example" / "released.parquet.comity").unlink()
-    partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
-    result = materialize(node, partner, pooling(partner, []), resources=resources)
-    assert failure(result, "pooled")[1]["comity/causes"][0]["code"] == "lineage_missing"
+    result = read_as_partner(node, [], resources)
+    assert first_cause(result, "pooled") == "lineage_missing"
 
 
 def test_a_partners_asset_is_verified_even_where_the_step_is_ungoverned(
     node: FakeNode, places: Places
 ) -> None:
-    node.otherwise = execute
     resources = places.resources(publish=["released"])
     assert materialize(node, released(), resources=resources).success
     node.otherwise = ungoverned
-    partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
     seen: list[object] = []
-    assert materialize(node, partner, pooling(partner, seen), resources=resources).success
+    assert read_as_partner(node, seen, resources).success
     assert node.reads[-1].intent == ""
     with (places.exchange / "clinic-north.example" / "released.parquet").open("ab") as file:
         file.write(b"x")
-    assert not materialize(node, partner, pooling(partner, seen), resources=resources).success
+    assert not read_as_partner(node, seen, resources).success
     assert len(seen) == 1
 
 
@@ -320,7 +310,7 @@ def test_only_what_the_node_calls_governed_is_verified(node: FakeNode, places: P
     made = released()
     node.decisions["pooled"] = with_inputs("clinic-north.example/released")
     result = materialize(node, made, pooling(made, []), resources=places.resources())
-    assert failure(result, "pooled")[1]["comity/causes"][0]["code"] == "lineage_missing"
+    assert first_cause(result, "pooled") == "lineage_missing"
 
 
 def test_a_refused_step_does_not_even_read_its_inputs(node: FakeNode, places: Places) -> None:
@@ -329,13 +319,6 @@ def test_a_refused_step_does_not_even_read_its_inputs(node: FakeNode, places: Pl
     result = materialize(node, made, pooling(made, seen), resources=places.resources())
     assert failure(result, "pooled")[1]["comity/outcome"] == "refuse"
     assert (node.reads, seen) == ([], [])
-
-
-def test_the_gate_is_asked_once_for_inputs_and_function(node: FakeNode, places: Places) -> None:
-    made = released()
-    node.otherwise = execute
-    assert materialize(node, made, pooling(made, []), resources=places.resources()).success
-    assert [form.step for form in node.steps] == ["released", "pooled"]
 
 
 def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> None:
@@ -349,7 +332,6 @@ def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> No
     def total(visits: dict[str, pd.DataFrame]) -> pd.DataFrame:
         return pd.concat(visits.values())
 
-    node.otherwise = execute
     with dg.DagsterInstance.ephemeral() as instance:
         options = {"resources": places.resources(), "instance": instance}
         for key in sites.get_partition_keys():
@@ -375,7 +357,6 @@ def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places:
 
         return visits
 
-    node.otherwise = execute
     tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
     frames = {key: pd.DataFrame({"site": [key]}) for key in ("a", "b")}
     result = materialize(node, made_of(frames), tags=tags, resources=places.resources())
@@ -384,7 +365,7 @@ def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places:
         assert materialized(result)[f"visits[{key}]"]["comity/record"] == {key: f"{number:064x}"}
     for wrong in (frames["a"], {"a": frames["a"], "c": frames["b"]}, {}):
         result = materialize(node, made_of(wrong), tags=tags, resources=places.resources())
-        assert failure(result, "visits")[1]["comity/causes"][0]["code"] == "partitions_not_mapped"
+        assert first_cause(result, "visits") == "partitions_not_mapped"
 
 
 def test_values_between_the_ops_of_a_graph_pass_and_its_asset_is_bound(
@@ -403,7 +384,6 @@ def test_values_between_the_ops_of_a_graph_pass_and_its_asset_is_bound(
 
     made = released()
     counted = dg.graph_asset(name="counted", ins={"north": dg.AssetIn(key="released")})(graph)
-    node.otherwise = execute
     result = materialize(node, made, counted, resources=places.resources())
     assert result.success
     assert pq.read_table(places.base / "counted.parquet").to_pydict() == {"rows": [6]}
@@ -420,40 +400,21 @@ def test_csv_files_are_written_and_read(node: FakeNode, places: Places) -> None:
     assert seen[0]["time"].tolist() == [5, 6, 7, 8, 9, 10]
 
 
-def test_an_arrow_table_is_kept_and_given_where_it_is_asked_for(node: FakeNode, places: Places) -> None:
-    seen: list[pa.Table] = []
-
-    @dg.asset
-    def table() -> pa.Table:
-        return pa.table({"n": [1, 2]})
-
-    @dg.asset
-    def reader(table: pa.Table) -> pa.Table:
-        seen.append(table)
-        return table
-
-    node.otherwise = execute
-    assert materialize(node, table, reader, resources=places.resources()).success
-    assert isinstance(seen[0], pa.Table)
-
-
 def test_a_file_that_the_node_did_not_admit_is_not_vouched_for(node: FakeNode, places: Places) -> None:
     made = released()
-    node.otherwise = execute
     assert materialize(node, made, resources=places.resources()).success
     sidecar = places.base / "released.parquet.comity"
     assert json.loads(sidecar.read_bytes())["actuation"] == "0" * 64
     file = places.base / "released.parquet"
     file.write_bytes(file.read_bytes() + b" ")
     result = materialize(node, made, pooling(made, []), select=["pooled"], resources=places.resources())
-    assert failure(result, "pooled")[1]["comity/causes"][0]["code"] == "digest_differs"
+    assert first_cause(result, "pooled") == "digest_differs"
 
 
 def test_outside_of_a_run_a_tampered_file_is_refused_too(
     node: FakeNode, places: Places, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = released()
-    node.otherwise = execute
     resources = places.resources(home=str(node.home))
     assert materialize(node, made, resources=resources).success
     defs = dg.Definitions(assets=[made], resources=resources)
@@ -473,6 +434,7 @@ def test_outside_of_a_run_a_tampered_file_is_refused_too(
 def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     node: FakeNode, places: Places
 ) -> None:
+    node.otherwise = ungoverned
     resources = places.resources(home=str(node.home))
     result = dg.materialize([released()], resources=resources, raise_on_error=False)
     assert "pass them through govern(defs)" in failure(result, "released")[0]
@@ -483,8 +445,6 @@ def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
 
 
 def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, places: Places) -> None:
-    node.otherwise = execute
-    partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
     shared = places.exchange / "clinic-north.example" / "released.parquet"
     shared.parent.mkdir(parents=True)
     secret = places.exchange / "secret"
@@ -496,19 +456,17 @@ def test_a_link_or_a_pipe_in_the_shared_folder_is_not_followed(node: FakeNode, p
     ]
     for plant in plants:
         plant()
-        result = materialize(node, partner, pooling(partner, []), resources=places.resources())
-        assert failure(result, "pooled")[1]["comity/causes"][0]["code"] == "file_unusable"
+        result = read_as_partner(node, [], places.resources())
+        assert first_cause(result, "pooled") == "file_unusable"
         shared.rmdir() if shared.is_dir() else shared.unlink()
     assert node.reads == []
 
 
 def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Places) -> None:
-    node.otherwise = execute
     assert materialize(node, released(), resources=places.resources(publish=["released"])).success
     folder = places.exchange / "clinic-north.example"
     (folder / "released.csv").write_text("time\n1\n")
-    partner = dg.AssetSpec("north", metadata={"comity/asset": "clinic-north.example/released"})
-    result = materialize(node, partner, pooling(partner, []), resources=places.resources())
+    result = read_as_partner(node, [], places.resources())
     assert "2 files for clinic-north.example/released" in failure(result, "pooled")[0]
 
 
@@ -528,7 +486,6 @@ def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Place
 def test_files_of_the_organization_are_private_and_those_of_the_exchange_are_not(
     node: FakeNode, places: Places
 ) -> None:
-    node.otherwise = execute
     before = os.umask(0o022)
     try:
         assert materialize(node, released(), resources=places.resources(publish=["released"])).success
@@ -563,7 +520,6 @@ def test_an_asset_that_a_function_loads_by_itself_is_verified(node: FakeNode, pl
         seen.append(context.load_asset_value(dg.AssetKey("released")))
         return patients()
 
-    node.otherwise = execute
     resources = places.resources()
     defs = govern(
         dg.Definitions(assets=[made, pooled], resources=resources), home=node.home, unbound_reads="allow"

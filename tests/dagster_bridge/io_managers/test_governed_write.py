@@ -23,19 +23,18 @@ from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
 from dagster_runs import failure, materialize, materialized
-from fake_node import FakeNode, Refusal, execute, fake_home, restricted
+from duckdb_tables import frame
+from fake_node import FakeNode, Refusal, restricted, ungoverned
 from forking import WITHOUT_THREADS
 
-pytestmark = [pytest.mark.slow_file, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+pytestmark = [
+    pytest.mark.slow_file,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+    pytest.mark.usefixtures("permitting"),
+]
 
 COLUMNS = ["time", "sex"]
 SMALL = TermForm("min_group_rows", {"column": "sex", "rows": 2})
-
-
-@pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
 
 
 class Own:
@@ -57,10 +56,6 @@ class Own:
 @pytest.fixture
 def own(tmp_path: Path) -> Own:
     return Own(tmp_path)
-
-
-def frame(**columns: list[Any]) -> pd.DataFrame:
-    return pd.DataFrame({"time": [1, 2, 3], "sex": [1, 1, 2], **columns})
 
 
 def writing(own: Own, table: pd.DataFrame, before: Callable[[], None] = lambda: None) -> dg.AssetsDefinition:
@@ -202,14 +197,9 @@ def test_of_a_file_that_was_not_written_nothing_is_recorded(node: FakeNode, own:
 
 @pytest.mark.quick
 def test_an_ungoverned_asset_may_be_written_by_its_function_too(node: FakeNode, own: Own) -> None:
-    from fake_node import ungoverned
-
     node.otherwise = ungoverned
     assert materialize(node, writing(own, frame()), resources=own.resources()).success
     assert own.file.read_bytes() == own.scratch.read_bytes()
-
-
-# Versions
 
 
 # Death at every point

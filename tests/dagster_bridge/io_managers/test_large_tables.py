@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +22,13 @@ from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches
 from comity.steps.tables.arrow import table_bytes
 from dagster_runs import failure, materialize
-from fake_node import FakeNode, execute, fake_home, restricted
+from fake_node import FakeNode, restricted
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+    pytest.mark.usefixtures("permitting"),
+]
 
 ROWS = 200_000
 SITES = 400
@@ -51,12 +55,6 @@ GROUPS = (
 def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "LARGE_BYTES", 1_000_000)
     monkeypatch.setattr(large_files, "LARGE_FILE_BYTES", 1_000)
-
-
-@pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
 
 
 def written(folder: Path) -> Callable[[Any], WrittenFile]:

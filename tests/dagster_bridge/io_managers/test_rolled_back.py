@@ -1,4 +1,4 @@
-"""Under a real node: a version that was found wrong is out of the way at the next read and the next write."""
+"""Under a real node: a wrong or changed version is out of the way at the next read and the next write."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import dagster as dg
+import duckdb
 import pandas as pd
 import pytest
 import trio
 
 from api_calls import solo
-from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import VerificationForm
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
@@ -54,7 +55,10 @@ class Pipeline:
 
         self.parts: list[Any] = [a, b, plausible]
         home = str(house.home.path)
-        self.resources = {"io_manager": GovernedFilesIOManager(base=str(base), home=home, **options)}
+        if base.suffix == ".duckdb":
+            self.resources = {"io_manager": GovernedDuckDBIOManager(database=str(base), home=home)}
+        else:
+            self.resources = {"io_manager": GovernedFilesIOManager(base=str(base), home=home, **options)}
         definitions = dg.Definitions(assets=self.parts, resources=self.resources)
         govern(definitions, home=home, purpose="survival_study", wait_max_s=20.0)
 
@@ -76,6 +80,10 @@ class Pipeline:
 
     def on_disk(self) -> list[int]:
         return list(pd.read_parquet(self.base / "plain" / "a.parquet")["n"])
+
+    def do(self, sql: str) -> list[Any]:
+        with duckdb.connect(str(self.base)) as connection:
+            return connection.execute(sql).fetchall()
 
 
 async def fail(house: RunningHouse, version: str) -> None:
@@ -187,3 +195,21 @@ async def test_a_check_that_failed_bars_its_version_until_it_passes(place: Path)
         await pipeline.run(check=True)
         assert (await pipeline.run("b")).success
         assert pipeline.read == [[1]]
+
+
+async def test_a_table_is_lineage_and_one_that_was_changed_is_refused(place: Path) -> None:
+    async with solo(place) as house:
+        pipeline = Pipeline(house, place / "study.duckdb")
+        first = await pipeline.make(1, 2)
+        result = await pipeline.run("b")
+        assert result.success
+        assert [entry["actuation"] for entry in materialized(result)["plain/b"]["comity/inputs"]] == [first]
+        shown = await house.ask(lambda client: client.lineage("plain/b"), "reader")
+        assert {row["media_type"] for row in shown["actuations"]} == {"application/vnd.comity.table.v1"}
+        ((name,),) = pipeline.do("SELECT name FROM comity.versions WHERE asset = 'plain/a'")
+        pipeline.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 1")
+        _, metadata = failure(await pipeline.run("b"), "plain__b")
+        assert "content_changed" in {cause["code"] for cause in metadata["comity/causes"]}
+        assert pipeline.read == [[1, 2]]
+        pipeline.do(f"UPDATE comity_versions.{name} SET n = 1 WHERE n = 7")
+        assert (await pipeline.run("b")).success

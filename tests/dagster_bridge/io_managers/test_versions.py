@@ -8,6 +8,7 @@ import os
 import stat
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -259,22 +260,14 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
     kept = Kept(tmp_path, "files", versions=1_000)
     staged = {generation: kept.stage(generation) for generation in range(1, 21)}
     start = threading.Barrier(len(staged))
-    failed: list[BaseException] = []
 
     def promote(generation: int) -> None:
-        try:
-            start.wait()
-            kept.storage.promote(RELEASED, staged[generation], sidecar(generation))
-        except BaseException as exc:
-            failed.append(exc)
-            raise
+        start.wait()
+        kept.storage.promote(RELEASED, staged[generation], sidecar(generation))
 
-    threads = [threading.Thread(target=promote, args=(generation,)) for generation in staged]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert (failed, kept.there()) == ([], 20)
+    with ThreadPoolExecutor(len(staged)) as pool:
+        list(pool.map(promote, staged))
+    assert kept.there() == 20
     path = tmp_path / "own" / "released.parquet"
     made = [generation_of(sidecar_of(each).read_bytes()) for each in kept_versions(path)]
     assert [each.number for each in made if each is not None] == list(range(1, 20))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,17 +15,14 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.node.client import TermForm
 from dagster_runs import failure, materialize
-from fake_node import FakeNode, execute, fake_home, restricted
+from fake_node import FakeNode, execute, restricted
 
-pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+    pytest.mark.usefixtures("permitting"),
+]
 
 BY_SITE = TermForm("min_group_rows", {"column": "site", "rows": 2})
-
-
-@pytest.fixture
-def node() -> Iterator[FakeNode]:
-    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
-        yield running
 
 
 def made(

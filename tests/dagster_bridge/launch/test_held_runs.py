@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -31,6 +32,19 @@ def node() -> Iterator[FakeNode]:
         yield running
 
 
+@pytest.fixture
+def made(tmp_path: Path, node: FakeNode) -> Iterator[Queue]:
+    with launching(tmp_path, node) as made:
+        yield made
+
+
+def submitted(made: Queue, *assets: str, **options: Any) -> str:
+    """Submit a run, and let the daemon take one turn."""
+    run = made.submit(*assets, **options)
+    made.turn()
+    return run
+
+
 def lacking(form: StepForm) -> StepAnswer:
     """What it reads is not here: no intent could be filed."""
     cause = TermForm("input_without_lineage", message="this node has no record of how it was made")
@@ -42,79 +56,67 @@ def asked_at(made: Queue, run: str) -> int:
 
 
 def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
-    tmp_path: Path, node: FakeNode
+    made: Queue, node: FakeNode
 ) -> None:
-    with launching(tmp_path, node) as made:
-        first = made.submit("a", tags=TICK)
-        made.turn()
-        node.held_already = first
-        later = [made.submit("a", tags=TICK) for _ in range(2)]
-        by_hand = made.submit("a")
-        made.turn()
-        assert [made.status(run) for run in (first, *later, by_hand)] == [
-            "QUEUED",
-            "CANCELED",
-            "CANCELED",
-            "QUEUED",
-        ]
-        assert [(form.recurring, form.holds) for form in node.launches] == [(True, True)] * 3 + [
-            (False, True)
-        ]
-        tags = made.tags(later[0])
-        assert (tags["reason"], tags["equal_run"]) == ("equal_run", first)
-        ((message, metadata),) = made.told(later[0])
-        assert message.startswith(f"Comity: run {first} is already held for the same")
-        assert metadata["comity/run"] == first
-        assert metadata["comity/votes"]
+    first = submitted(made, "a", tags=TICK)
+    node.held_already = first
+    later = [made.submit("a", tags=TICK) for _ in range(2)]
+    by_hand = submitted(made, "a")
+    assert [made.status(run) for run in (first, *later, by_hand)] == [
+        "QUEUED",
+        "CANCELED",
+        "CANCELED",
+        "QUEUED",
+    ]
+    assert [(form.recurring, form.holds) for form in node.launches] == [(True, True)] * 3 + [(False, True)]
+    tags = made.tags(later[0])
+    assert (tags["reason"], tags["equal_run"]) == ("equal_run", first)
+    ((message, metadata),) = made.told(later[0])
+    assert message.startswith(f"Comity: run {first} is already held for the same")
+    assert metadata["comity/run"] == first
+    assert metadata["comity/votes"]
 
 
 @pytest.mark.quick
-def test_what_a_person_executes_again_is_no_tick(tmp_path: Path, node: FakeNode) -> None:
+def test_what_a_person_executes_again_is_no_tick(made: Queue, node: FakeNode) -> None:
     """Dagster copies the tags of the schedule; what its daemon tries again has one more."""
-    with launching(tmp_path, node) as made:
-        first = made.submit("a", tags=TICK)
-        made.turn()
-        node.held_already = first
-        by_hand = made.submit("a", tags=TICK, again=first)
-        by_daemon = made.submit("a", tags={**TICK, "dagster/retry_number": "1"}, again=first)
-        made.turn()
-        assert {form.run: form.recurring for form in node.launches} == {
-            first: True,
-            by_hand: False,
-            by_daemon: True,
-        }
-        assert (made.status(by_hand), made.status(by_daemon)) == ("QUEUED", "CANCELED")
+    first = submitted(made, "a", tags=TICK)
+    node.held_already = first
+    by_hand = made.submit("a", tags=TICK, again=first)
+    by_daemon = submitted(made, "a", tags={**TICK, "dagster/retry_number": "1"}, again=first)
+    assert {form.run: form.recurring for form in node.launches} == {
+        first: True,
+        by_hand: False,
+        by_daemon: True,
+    }
+    assert (made.status(by_hand), made.status(by_daemon)) == ("QUEUED", "CANCELED")
 
 
-def test_a_run_that_has_ended_keeps_no_tick_from_being_held(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        first = made.submit("a", tags=TICK)
-        made.turn()
-        node.held_already = first
-        # By force: nobody tells our queue.
-        made.instance.report_run_canceled(made.run(first))
-        later = made.submit("a", tags=TICK)
-        made.turn()
-        assert (made.status(later), node.ended) == ("QUEUED", [first])
+def test_a_run_that_has_ended_keeps_no_tick_from_being_held(made: Queue, node: FakeNode) -> None:
+    first = submitted(made, "a", tags=TICK)
+    node.held_already = first
+    # By force: nobody tells our queue.
+    made.instance.report_run_canceled(made.run(first))
+    later = submitted(made, "a", tags=TICK)
+    assert (made.status(later), node.ended) == ("QUEUED", [first])
 
 
 def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_over(
-    tmp_path: Path, node: FakeNode
+    made: Queue, node: FakeNode
 ) -> None:
-    with launching(tmp_path, node) as made:
-        runs = [made.submit("a"), made.submit("a")]
-        made.turn()
-        node.decisions["a"] = execute
-        made.turn(2)
-        (first,) = made.launched
-        (second,) = set(runs) - {first}
-        assert made.status(second) == "QUEUED"
-        assert (made.tags(second)["hold"], made.tags(second)["equal_run"]) == ("held", first)
-        before = len(node.launches)
-        made.instance.report_run_failed(made.run(first))
-        made.turn()
-        assert list(made.launched) == [first, second]
-        assert len(node.launches) == before + 1
+    runs = [made.submit("a"), made.submit("a")]
+    made.turn()
+    node.decisions["a"] = execute
+    made.turn(2)
+    (first,) = made.launched
+    (second,) = set(runs) - {first}
+    assert made.status(second) == "QUEUED"
+    assert (made.tags(second)["hold"], made.tags(second)["equal_run"]) == ("held", first)
+    before = len(node.launches)
+    made.instance.report_run_failed(made.run(first))
+    made.turn()
+    assert list(made.launched) == [first, second]
+    assert len(node.launches) == before + 1
 
 
 def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeNode) -> None:
@@ -126,8 +128,7 @@ def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeN
         made.instance.report_run_failed(made.run(over))
         # It has left the hold and not the queue, and whoever comes now goes before it.
         leaving = made.submit("a", tags={"comity/hold": "released"})
-        last = made.submit("a", tags={"dagster/priority": "1"})
-        made.turn()
+        last = submitted(made, "a", tags={"dagster/priority": "1"})
         named = {form.run: set(form.going) for form in node.launches}
         assert named == {
             held: set(),
@@ -155,80 +156,71 @@ def test_the_node_is_told_of_every_held_run_that_ends(tmp_path: Path, node: Fake
 
 
 def test_a_run_that_is_cancelled_while_the_members_vote_is_told_to_have_ended(
-    tmp_path: Path, node: FakeNode
+    made: Queue, node: FakeNode
 ) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
+    run = made.submit("a")
 
-        def cancelled(form: StepForm) -> StepAnswer:
-            made.instance.report_run_canceled(made.run(run))
-            return deferred(form)
+    def cancelled(form: StepForm) -> StepAnswer:
+        made.instance.report_run_canceled(made.run(run))
+        return deferred(form)
 
-        node.decisions["a"] = cancelled
-        made.turn()
-        assert (made.status(run), node.ended) == ("CANCELED", [run])
+    node.decisions["a"] = cancelled
+    made.turn()
+    assert (made.status(run), node.ended) == ("CANCELED", [run])
 
 
 def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again(
-    tmp_path: Path, node: FakeNode
+    made: Queue, node: FakeNode
 ) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        node.stands[run] = "withdrawn"
-        made.turn(2)
-        assert (made.status(run), len(node.launches), node.ended) == ("CANCELED", 1, [run])
-        ((message, metadata),) = made.told(run)
-        assert "was withdrawn at the node" in message
-        assert metadata["comity/votes"]
+    run = submitted(made, "a")
+    node.stands[run] = "withdrawn"
+    made.turn(2)
+    assert (made.status(run), len(node.launches), node.ended) == ("CANCELED", 1, [run])
+    ((message, metadata),) = made.told(run)
+    assert "was withdrawn at the node" in message
+    assert metadata["comity/votes"]
 
 
 @pytest.mark.quick
-def test_a_held_run_says_who_declined_why_and_what_to_do(tmp_path: Path, node: FakeNode) -> None:
+def test_a_held_run_says_who_declined_why_and_what_to_do(made: Queue, node: FakeNode) -> None:
     said = "declined by spiffe://clinic-south.example/operator/1, dpo of clinic-south.example: too early"
 
     def declined(form: StepForm) -> StepAnswer:
         cause = TermForm("approval_declined", {"reason": "too early"}, message=said)
         return replace(deferred(form), causes=[cause])
 
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        assert "declined" not in made.tags(run)["needs"]
-        node.decisions["a"] = declined
-        made.turn()
-        tags = made.tags(run)
-        assert tags["needs"].startswith(f"{said} (change the request, or withdraw it: ")
-        assert f"comity intent withdraw {tags['intent']})" in tags["needs"]
-        assert "an approval by health/dpo" in tags["needs"]
-        # Taken back, it is said no more.
-        node.decisions["a"] = deferred
-        made.turn()
-        assert "declined" not in made.tags(run)["needs"]
+    run = submitted(made, "a")
+    assert "declined" not in made.tags(run)["needs"]
+    node.decisions["a"] = declined
+    made.turn()
+    tags = made.tags(run)
+    assert tags["needs"].startswith(f"{said} (change the request, or withdraw it: ")
+    assert f"comity intent withdraw {tags['intent']})" in tags["needs"]
+    assert "an approval by health/dpo" in tags["needs"]
+    # Taken back, it is said no more.
+    node.decisions["a"] = deferred
+    made.turn()
+    assert "declined" not in made.tags(run)["needs"]
 
 
-def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(
-    tmp_path: Path, node: FakeNode
-) -> None:
+def test_a_run_that_lacks_an_input_is_asked_for_as_soon_as_that_is_here(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = lacking
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
-        made.coordinator.look(asked_at(made, run) + ASK_AGAIN_S_MIN - 1)
-        assert made.tags(run)["hold"] == "held"
-        # Whoever makes it may have told this node nothing: asked for again, the node asks there.
-        made.coordinator.look(asked_at(made, run) + ASK_AGAIN_S_MIN)
-        made.turn()
-        assert (made.tags(run)["hold"], len(node.launches)) == ("held", 2)
-        since = made.time(run, "held_since")
-        made.instance.add_run_tags(run, {"comity/held_since": str(since - 10_000)})
-        later = asked_at(made, run) + ASK_AGAIN_S_MIN
-        made.coordinator.look(later)
-        assert made.tags(run)["hold"] == "held"
-        node.stands[run] = "ready"
-        made.coordinator.look(later)
-        assert made.tags(run)["hold"] == "released"
+    run = submitted(made, "a")
+    assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "input_without_lineage")
+    made.coordinator.look(asked_at(made, run) + ASK_AGAIN_S_MIN - 1)
+    assert made.tags(run)["hold"] == "held"
+    # Whoever makes it may have told this node nothing: asked for again, the node asks there.
+    made.coordinator.look(asked_at(made, run) + ASK_AGAIN_S_MIN)
+    made.turn()
+    assert (made.tags(run)["hold"], len(node.launches)) == ("held", 2)
+    since = made.time(run, "held_since")
+    made.instance.add_run_tags(run, {"comity/held_since": str(since - 10_000)})
+    later = asked_at(made, run) + ASK_AGAIN_S_MIN
+    made.coordinator.look(later)
+    assert made.tags(run)["hold"] == "held"
+    node.stands[run] = "ready"
+    made.coordinator.look(later)
+    assert made.tags(run)["hold"] == "released"
 
 
 OVER = {"hold": "released", "held_since": "not held any more", "needs": "nothing any more"}
@@ -259,8 +251,7 @@ def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path,
 
 def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
-        run = made.submit("a")
-        made.turn()
+        run = submitted(made, "a")
         since = made.time(run, "held_since")
         made.instance.add_run_tags(run, {"comity/held_since": str(since - 50)})
         made.coordinator.look(since + 50)
@@ -270,14 +261,13 @@ def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, n
 
 
 @pytest.mark.quick
-def test_the_process_of_a_run_looks_at_no_other(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", tags={"comity/hold": "held"})
-        # As every executor does.
-        made.instance.event_log_storage.get_pool_config()
-        assert "held_since" not in made.tags(run)
-        made.turn()
-        assert "held_since" in made.tags(run)
+def test_the_process_of_a_run_looks_at_no_other(made: Queue) -> None:
+    run = made.submit("a", tags={"comity/hold": "held"})
+    # As every executor does.
+    made.instance.event_log_storage.get_pool_config()
+    assert "held_since" not in made.tags(run)
+    made.turn()
+    assert "held_since" in made.tags(run)
 
 
 def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
@@ -289,8 +279,7 @@ def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Pat
     node.governs("*/one", "*/two")
     node.decisions["parts"] = [without_two, execute, deferred]
     with launching(tmp_path, node) as made:
-        run = made.submit("one", "two")
-        made.turn()
+        run = submitted(made, "one", "two")
         assert made.status(run) == "CANCELED"
         goes, waits = made.tags(run)["narrowed_to"].split(", ")
         selections = [made.run(each).asset_selection or set() for each in (goes, waits)]
@@ -311,8 +300,7 @@ def test_who_makes_assets_only_together_is_told_what_to_do(tmp_path: Path, node:
     node.governs("*/left", "*/right")
     node.decisions["whole"] = left_alone
     with launching(tmp_path, node) as made:
-        run = made.submit("left", "right")
-        made.turn()
+        run = submitted(made, "left", "right")
         assert made.status(run) == "FAILURE"
         events = [each.dagster_event for each in made.instance.all_logs(run)]
         assert "can_subset=True" in str([each.message for each in events if each is not None])

@@ -14,7 +14,7 @@ from comity.dagster_bridge.dagster_facts.instance import RETRY_ON_FAILURE_TAG, n
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
 from comity.node.client import StepAnswer, StepForm, TermForm, WayTried, continuation_of
 from dagster_queue import Queue
-from fake_node import FakeNode, deferred, execute, fake_home, refused, ungoverned
+from fake_node import FakeNode, deferred, execute, fake_home, refused, restricted, ungoverned
 from launching import launching
 
 pytestmark = [
@@ -30,79 +30,96 @@ def node() -> Iterator[FakeNode]:
         yield running
 
 
+@pytest.fixture
+def made(tmp_path: Path, node: FakeNode) -> Iterator[Queue]:
+    with launching(tmp_path, node) as made:
+        yield made
+
+
+def submitted(made: Queue, *assets: str, **options: Any) -> str:
+    """Submit a run, and let the daemon take one turn."""
+    run = made.submit(*assets, **options)
+    made.turn()
+    return run
+
+
 # What goes on
 
 
 @pytest.mark.quick
-def test_a_permitted_run_is_handed_over_and_says_so(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        assert list(made.launched) == [run]
-        assert made.status(run) == "STARTING"
-        assert made.tags(run) == {"launch": "handed", "outcome": "execute"}
-        ((message, metadata),) = made.told(run)
-        assert message == "Comity: permitted"
-        assert metadata["comity/outcome"] == "execute"
+def test_a_permitted_run_is_handed_over_and_says_so(made: Queue) -> None:
+    run = submitted(made, "a")
+    assert list(made.launched) == [run]
+    assert made.status(run) == "STARTING"
+    assert made.tags(run) == {"launch": "handed", "outcome": "execute"}
+    ((message, metadata),) = made.told(run)
+    assert message == "Comity: permitted"
+    assert metadata["comity/outcome"] == "execute"
 
 
-def test_the_table_of_a_run_says_which_ways_were_looked_at(tmp_path: Path, node: FakeNode) -> None:
+def test_a_restricted_run_is_not_said_to_do_everything(made: Queue, node: FakeNode) -> None:
+    left_out = TermForm("column_left_out", message="a column is left out")
+    node.decisions["a"] = lambda form: replace(restricted(["n"])(form), causes=[left_out])
+    run = submitted(made, "a")
+    assert made.tags(run) == {"launch": "handed", "outcome": "restrict", "reason": "column_left_out"}
+
+
+def test_the_cause_that_decides_comes_first(made: Queue, node: FakeNode) -> None:
+    left_out = TermForm("column_left_out", message="a column is left out")
+    node.decisions = {
+        "a": lambda form: replace(restricted(["n"])(form), causes=[left_out]),
+        "other": refused,
+    }
+    run = submitted(made, "a", "other")
+    assert made.tags(run)["reason"] == "purpose_not_allowed, column_left_out"
+
+
+def test_the_table_of_a_run_says_which_ways_were_looked_at(made: Queue, node: FakeNode) -> None:
     ways = [
         WayTried("dry_run", "refuse", causes=[TermForm("no_trials", message="trials are not wanted")]),
         WayTried("staged", "execute", chosen=True),
     ]
     node.decisions["a"] = lambda form: replace(execute(form), ways=ways, way_reason="it goes")
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        ((_, metadata),) = made.told(run)
-        columns = ("way", "taken", "foreseen", "because")
-        assert [tuple(row[name] for name in columns) for row in metadata["comity/ways"]] == [
-            ("dry_run", "", "refuse", "trials are not wanted"),
-            ("staged", "yes", "execute", "it goes"),
-        ]
+    run = submitted(made, "a")
+    ((_, metadata),) = made.told(run)
+    columns = ("way", "taken", "foreseen", "because")
+    assert [tuple(row[name] for name in columns) for row in metadata["comity/ways"]] == [
+        ("dry_run", "", "refuse", "trials are not wanted"),
+        ("staged", "yes", "execute", "it goes"),
+    ]
 
 
-def test_a_run_that_no_policy_speaks_of_asks_nobody(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        free, plain = made.submit("free"), made.submit(job="plain")
-        made.turn()
-        assert sorted(made.launched) == sorted([free, plain])
-        assert node.launches == []
-        assert [made.told(run) for run in (free, plain)] == [[], []]
+def test_a_run_that_no_policy_speaks_of_asks_nobody(made: Queue, node: FakeNode) -> None:
+    free, plain = made.submit("free"), made.submit(job="plain")
+    made.turn()
+    assert sorted(made.launched) == sorted([free, plain])
+    assert node.launches == []
+    assert [made.told(run) for run in (free, plain)] == [[], []]
 
 
 @pytest.mark.quick
-def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(
-    tmp_path: Path, node: FakeNode
-) -> None:
-    with launching(tmp_path, node) as made:
-        made.submit("a", "b", "c", "other")
-        made.turn()
-        (form,) = node.launches
-        assert [unit.step for unit in form.steps] == ["a", "other"]
-        assert [unit.step for unit in form.later] == ["b", "c"]
-        # What reaches them from outside: nothing, for the run makes all that they read.
-        assert [unit.inputs for unit in form.later] == [[], []]
+def test_steps_with_their_inputs_are_asked_for_and_later_ones_explained(made: Queue, node: FakeNode) -> None:
+    submitted(made, "a", "b", "c", "other")
+    (form,) = node.launches
+    assert [unit.step for unit in form.steps] == ["a", "other"]
+    assert [unit.step for unit in form.later] == ["b", "c"]
+    # What reaches them from outside: nothing, for the run makes all that they read.
+    assert [unit.inputs for unit in form.later] == [[], []]
 
 
-def test_what_a_run_reads_from_outside_is_an_input(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        made.submit("b", "c")
-        made.turn()
-        (form,) = node.launches
-        assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.steps] == [("b", ["a"])]
-        assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
+def test_what_a_run_reads_from_outside_is_an_input(made: Queue, node: FakeNode) -> None:
+    submitted(made, "b", "c")
+    (form,) = node.launches
+    assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.steps] == [("b", ["a"])]
+    assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
 
 
-def test_runs_are_told_apart_by_their_configuration(tmp_path: Path, node: FakeNode) -> None:
-    with launching(tmp_path, node) as made:
-        for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
-            made.submit("a", config={"ops": {"a": {"config": config}}})
-        made.submit("a")
-        made.turn()
-        first, other_order, other_file, none = (form.configuration for form in node.launches)
-        assert (first == other_order, first == other_file, none) == (True, False, "")
+def test_runs_are_told_apart_by_their_configuration(made: Queue, node: FakeNode) -> None:
+    for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
+        made.submit("a", config={"ops": {"a": {"config": config}}})
+    submitted(made, "a")
+    first, other_order, other_file, none = (form.configuration for form in node.launches)
+    assert (first == other_order, first == other_file, none) == (True, False, "")
 
 
 # What waits
@@ -111,8 +128,7 @@ def test_runs_are_told_apart_by_their_configuration(tmp_path: Path, node: FakeNo
 def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = deferred
     with launching(tmp_path, node, queue={"max_concurrent_runs": 1}) as made:
-        run = made.submit("a")
-        made.turn()
+        run = submitted(made, "a")
         assert made.status(run) == "QUEUED"
         tags = made.tags(run)
         assert (tags["hold"], tags["outcome"], tags["needs"]) == (
@@ -125,8 +141,7 @@ def test_a_deferred_run_is_held_and_says_for_what(tmp_path: Path, node: FakeNode
         made.turn(5)
         # Nothing is written while it waits, and it takes no place of others.
         assert made.events(run) == before
-        other = made.submit("other")
-        made.turn()
+        other = submitted(made, "other")
         assert list(made.launched) == [other]
 
 
@@ -147,17 +162,18 @@ def test_limits_of_the_instance_do_not_release_what_is_held(
         assert list(made.launched) == (ours[:1] if limits else ours)
 
 
-def test_a_held_run_is_released_by_itself(tmp_path: Path, node: FakeNode) -> None:
+def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = deferred
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        node.decisions["a"] = execute
-        made.turn()
-        assert list(made.launched) == [run]
-        assert made.tags(run)["hold"] == "released"
-        ((message, _),) = made.told(run)
-        assert message == "Comity: permitted"
+    run = submitted(made, "a")
+    node.decisions["a"] = lambda form: replace(deferred(form), needs=[TermForm("tier", message="tier 1")])
+    made.turn()
+    assert made.tags(run)["needs"] == "tier 1"
+    node.decisions["a"] = execute
+    made.turn()
+    assert list(made.launched) == [run]
+    assert made.tags(run)["hold"] == "released"
+    ((message, _),) = made.told(run)
+    assert message == "Comity: permitted"
 
 
 def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
@@ -165,8 +181,7 @@ def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
         with FakeNode(home, {"a": deferred}, execute).running() as node:
             node.governs("*/a")
             with launching(tmp_path, node) as made:
-                run = made.submit("a")
-                made.turn()
+                run = submitted(made, "a")
         with launching(tmp_path, node) as made:
             made.turn(3)
             assert made.status(run) == "QUEUED"
@@ -176,26 +191,23 @@ def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.quick
-def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(tmp_path: Path, node: FakeNode) -> None:
+def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = deferred
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        made.instance.run_coordinator.cancel_run(run)
-        assert made.status(run) == "CANCELED"
-        ((message, metadata),) = made.told(run)
-        assert message == "Cancelled while held. Comity: held; it needs: an approval by health/dpo"
-        votes = metadata["comity/votes"]
-        assert votes == [{"step": "a", "member": "clinic-south.example", "vote": "defer"}]
-        made.turn()
-        assert list(made.launched) == []
+    run = submitted(made, "a")
+    made.instance.run_coordinator.cancel_run(run)
+    assert made.status(run) == "CANCELED"
+    ((message, metadata),) = made.told(run)
+    assert message == "Cancelled while held. Comity: held; it needs: an approval by health/dpo"
+    votes = metadata["comity/votes"]
+    assert votes == [{"step": "a", "member": "clinic-south.example", "vote": "defer"}]
+    made.turn()
+    assert list(made.launched) == []
 
 
 def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = deferred
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
-        run = made.submit("a")
-        made.turn()
+        run = submitted(made, "a")
         since = made.time(run, "held_since")
         made.coordinator.look(since + 100)
         assert made.status(run) == "QUEUED"
@@ -224,20 +236,6 @@ def test_a_node_that_is_down_holds_what_it_may_govern(tmp_path: Path) -> None:
                 assert list(made.launched) == [free, run]
 
 
-def test_needs_that_change_are_told_while_a_run_waits(tmp_path: Path, node: FakeNode) -> None:
-    from dataclasses import replace
-
-    from comity.node.client import TermForm
-
-    node.decisions["a"] = deferred
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        made.turn()
-        node.decisions["a"] = lambda form: replace(deferred(form), needs=[TermForm("tier", message="tier 1")])
-        made.turn()
-        assert made.tags(run)["needs"] == "tier 1"
-
-
 @pytest.mark.quick
 def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
     tmp_path: Path, node: FakeNode
@@ -247,8 +245,7 @@ def test_a_code_location_acts_under_its_own_credential_unless_somebody_asks(
     )
     with launching(tmp_path, node, line) as made:
         made.submit("a")
-        made.submit("a", tags={"comity/ticket": "dGlja2V0"})
-        made.turn()
+        submitted(made, "a", tags={"comity/ticket": "dGlja2V0"})
         named = sorted((form.credential, form.ticket) for form in node.launches)
         assert named == [("", "dGlja2V0"), ("c1" * 32, "")]
 
@@ -260,8 +257,7 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
     node.decisions["a"] = refused
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
     with launching(tmp_path, node, **retries) as made:
-        run = made.submit("a")
-        made.turn()
+        run = submitted(made, "a")
         assert made.status(run) == "FAILURE"
         assert made.run(run).tags["dagster/will_retry"] == "false"
         tags = made.tags(run)
@@ -292,18 +288,15 @@ def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
     retries: dict[str, Any] = {"run_retries": {"enabled": True, "max_retries": 3}}
     with launching(tmp_path, node, **retries) as made:
         node.decisions["a"] = refused
-        run = made.submit("a", tags=given)
-        made.turn()
+        run = submitted(made, "a", tags=given)
         # Dagster copies nearly all tags of a run to its re-execution.
         copied = {tag: said for tag, said in made.run(run).tags.items() if tag != "dagster/will_retry"}
-        second = made.submit("a", tags=copied)
-        made.turn()
+        second = submitted(made, "a", tags=copied)
         assert made.run(second).tags["dagster/will_retry"] == "false"
         node.decisions["a"] = execute
         # As the gate of a step leaves it that was refused.
         step = no_retry_tags(made.run(second), RETRY_ON_FAILURE_TAG, "false")
-        third = made.submit("a", tags=copied | step)
-        made.turn()
+        third = submitted(made, "a", tags=copied | step)
         assert list(made.launched) == [third]
         tags = made.run(third).tags
         assert (tags["dagster/max_retries"], tags["dagster/retry_on_asset_or_op_failure"]) == (after, "true")
@@ -324,83 +317,70 @@ def test_definitions_governed_in_two_ways_ask_at_their_steps(tmp_path: Path, nod
         "defs = dg.Definitions.merge(one, two)"
     )
     with launching(tmp_path, node, line) as made:
-        run = made.submit("a")
-        made.turn()
+        run = submitted(made, "a")
         assert (list(made.launched), node.launches) == ([run], [])
 
 
 @pytest.mark.quick
-def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(
-    tmp_path: Path, node: FakeNode
-) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
+def test_a_run_that_is_cancelled_while_the_members_vote_is_not_launched(made: Queue, node: FakeNode) -> None:
+    run = made.submit("a")
 
-        def cancelled(form: StepForm) -> StepAnswer:
-            made.instance.report_run_canceled(made.run(run))
-            return execute(form)
+    def cancelled(form: StepForm) -> StepAnswer:
+        made.instance.report_run_canceled(made.run(run))
+        return execute(form)
 
-        node.decisions["a"] = cancelled
-        made.turn()
-        assert (made.status(run), list(made.launched)) == ("CANCELED", [])
+    node.decisions["a"] = cancelled
+    made.turn()
+    assert (made.status(run), list(made.launched)) == ("CANCELED", [])
 
 
 @pytest.mark.quick
-def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(
-    tmp_path: Path, node: FakeNode
-) -> None:
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
+def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(made: Queue, node: FakeNode) -> None:
+    run = made.submit("a")
 
-        def overtaken(form: StepForm) -> StepAnswer:
-            made.instance.add_run_tags(run, {"comity/launch": "deciding 0123456789abcdef"})
-            return execute(form)
+    def overtaken(form: StepForm) -> StepAnswer:
+        made.instance.add_run_tags(run, {"comity/launch": "deciding 0123456789abcdef"})
+        return execute(form)
 
-        node.decisions["a"] = [overtaken, execute]
-        made.turn()
-        assert (made.status(run), list(made.launched)) == ("STARTING", [])
-        # Where the other one is no more either, it begins anew.
-        made.coordinator.look(time.time() + LAUNCH_S_MAX + 1)
-        made.turn()
-        assert list(made.launched) == [run]
+    node.decisions["a"] = [overtaken, execute]
+    made.turn()
+    assert (made.status(run), list(made.launched)) == ("STARTING", [])
+    # Where the other one is no more either, it begins anew.
+    made.coordinator.look(time.time() + LAUNCH_S_MAX + 1)
+    made.turn()
+    assert list(made.launched) == [run]
 
 
 def test_what_is_too_large_for_one_intent_ends_with_a_reason(
-    tmp_path: Path, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    made: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from comity.dagster_bridge.dagster_facts import asset_facts
 
     monkeypatch.setattr(asset_facts, "ITEMS_MAX", 3)
-    with launching(tmp_path, node) as made:
-        run = made.submit("days", partition="mon", last="thu")
-        made.turn()
-        assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-        assert "run it in smaller ranges" in made.told(run)[0][0]
+    run = submitted(made, "days", partition="mon", last="thu")
+    assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
+    assert "run it in smaller ranges" in made.told(run)[0][0]
 
 
 @pytest.mark.quick
-def test_a_partition_that_there_is_not_is_no_reason_to_wait(tmp_path: Path, node: FakeNode) -> None:
+def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: Queue, node: FakeNode) -> None:
     node.otherwise = deferred
-    with launching(tmp_path, node) as made:
-        run = made.submit("days", partition="sunday")
-        made.turn()
-        assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-        assert "there is no partition sunday" in made.told(run)[0][0]
-        assert node.launches == []
+    run = submitted(made, "days", partition="sunday")
+    assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
+    assert "there is no partition sunday" in made.told(run)[0][0]
+    assert node.launches == []
 
 
 @pytest.mark.quick
-def test_an_answer_that_is_no_decision_holds_the_run(tmp_path: Path, node: FakeNode) -> None:
+def test_an_answer_that_is_no_decision_holds_the_run(made: Queue, node: FakeNode) -> None:
     """It is not for each step, or a proxy has found no node."""
-    with launching(tmp_path, node) as made:
-        run = made.submit("a")
-        node.raw = b'{"steps": [], "later": []}'
-        made.turn()
-        assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "answer_invalid")
-        node.raw, node.status = b"default backend - 404", 404
-        run = made.submit("a")
-        made.turn()
-        assert (made.status(run), made.tags(run)["hold"]) == ("QUEUED", "held")
+    run = made.submit("a")
+    node.raw = b'{"steps": [], "later": []}'
+    made.turn()
+    assert (made.status(run), made.tags(run)["reason"]) == ("QUEUED", "answer_invalid")
+    node.raw, node.status = b"default backend - 404", 404
+    run = submitted(made, "a")
+    assert (made.status(run), made.tags(run)["hold"]) == ("QUEUED", "held")
 
 
 @pytest.mark.parametrize(
@@ -413,46 +393,36 @@ def test_an_answer_that_is_no_decision_holds_the_run(tmp_path: Path, node: FakeN
     ],
 )
 def test_tags_that_somebody_else_wrote_decide_nothing(
-    tmp_path: Path, node: FakeNode, tags: dict[str, str]
+    made: Queue, node: FakeNode, tags: dict[str, str]
 ) -> None:
     node.decisions["a"] = refused
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", tags=tags)
-        made.turn()
-        made.coordinator.look(time.time() + 30)
-        made.turn()
-        assert (made.status(run), list(made.launched)) == ("FAILURE", [])
+    run = submitted(made, "a", tags=tags)
+    made.coordinator.look(time.time() + 30)
+    made.turn()
+    assert (made.status(run), list(made.launched)) == ("FAILURE", [])
 
 
 def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["a"] = deferred
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
-        run = made.submit("a", tags={"comity/hold": "held", "comity/held_since": "99999999999"})
-        made.turn()
+        run = submitted(made, "a", tags={"comity/hold": "held", "comity/held_since": "99999999999"})
         made.coordinator.look(time.time() + 200)
         assert made.status(run) == "FAILURE"
 
 
 @pytest.mark.quick
-def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
+def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(made: Queue, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
     node.decisions["a"] = refused
-    with launching(tmp_path, node) as made:
-        (child,) = narrowed(made, submitted(made, "a", "one", "two"))
-        made.turn()
-        node.decisions["parts"] = only(("one", ""))
-        again = submitted(made, "one", "two", tags=made.run(child).tags)
-        assert (node.launches[-1].run, node.launches[-1].continues) == (again, "")
-        assert narrowed(made, again) == [continuation_of(again)]
+    (child,) = narrowed(made, submitted(made, "a", "one", "two"))
+    made.turn()
+    node.decisions["parts"] = only(("one", ""))
+    again = submitted(made, "one", "two", tags=made.run(child).tags)
+    assert (node.launches[-1].run, node.launches[-1].continues) == (again, "")
+    assert narrowed(made, again) == [continuation_of(again)]
 
 
 # What is narrowed
-
-
-def submitted(made: Queue, *assets: str, **options: Any) -> str:
-    run = made.submit(*assets, **options)
-    made.turn()
-    return run
 
 
 def narrowed(made: Queue, run: str) -> list[str]:
@@ -460,57 +430,51 @@ def narrowed(made: Queue, run: str) -> list[str]:
     return made.tags(run)["narrowed_to"].split(", ")
 
 
-def test_a_refused_asset_is_left_out_with_all_that_reads_it(tmp_path: Path, node: FakeNode) -> None:
+def assets_left(made: Queue, run: str) -> set[str]:
+    (child,) = narrowed(made, run)
+    return {key.to_user_string() for key in made.run(child).asset_selection}
+
+
+def test_a_refused_asset_is_left_out_with_all_that_reads_it(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = refused
-    with launching(tmp_path, node) as made:
-        # The configuration of what is left out goes along, and is the same for the node.
-        config = {"ops": {"a": {"config": 1}, "other": {"config": 2}}}
-        tags = {"team": "x", "comity/ticket": "", "comity/purpose": "audit"}
-        run = made.submit("a", "b", "c", "other", tags=tags, config=config)
-        made.turn()
-        child = continuation_of(run)
-        assert narrowed(made, run) == [child]
-        found = made.run(child)
-        assert {key.to_user_string() for key in found.asset_selection or ()} == {"other"}
-        assert (found.parent_run_id, found.root_run_id, found.tags["team"]) == (run, run, "x")
-        assert made.tags(child) == {"continues": run, "ticket": "", "purpose": "audit"}
-        made.turn()
-        assert list(made.launched) == [child]
-        assert [(form.run, form.continues) for form in node.launches] == [(run, ""), (child, run)]
-        assert len({(form.configuration, form.purpose) for form in node.launches}) == 1
-        ((_, metadata),) = made.told(run)
-        assert metadata["comity/run_0"] == child
+    # The configuration of what is left out goes along, and is the same for the node.
+    config = {"ops": {"a": {"config": 1}, "other": {"config": 2}}}
+    tags = {"team": "x", "comity/ticket": "", "comity/purpose": "audit"}
+    run = submitted(made, "a", "b", "c", "other", tags=tags, config=config)
+    child = continuation_of(run)
+    assert narrowed(made, run) == [child]
+    found = made.run(child)
+    assert {key.to_user_string() for key in found.asset_selection or ()} == {"other"}
+    assert (found.parent_run_id, found.root_run_id, found.tags["team"]) == (run, run, "x")
+    assert made.tags(child) == {"continues": run, "ticket": "", "purpose": "audit"}
+    made.turn()
+    assert list(made.launched) == [child]
+    assert [(form.run, form.continues) for form in node.launches] == [(run, ""), (child, run)]
+    assert len({(form.configuration, form.purpose) for form in node.launches}) == 1
+    ((_, metadata),) = made.told(run)
+    assert metadata["comity/run_0"] == child
 
 
-def test_what_is_foreseen_to_be_refused_is_not_begun(tmp_path: Path, node: FakeNode) -> None:
+def test_what_is_foreseen_to_be_refused_is_not_begun(made: Queue, node: FakeNode) -> None:
     node.decisions["b"] = refused
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", "b", "c")
-        made.turn()
-        (child,) = narrowed(made, run)
-        selection = made.run(child).asset_selection
-        assert selection is not None
-        assert {key.to_user_string() for key in selection} == {"a"}
-        rows = made.told(run)[0][1]["comity/table"]
-        assert [(row["step"], row["outcome"]) for row in rows] == [
-            ("a", "execute"),
-            ("b", "refuse (foreseen)"),
-            ("c", "execute (foreseen)"),
-        ]
+    run = submitted(made, "a", "b", "c")
+    assert assets_left(made, run) == {"a"}
+    rows = made.told(run)[0][1]["comity/table"]
+    assert [(row["step"], row["outcome"]) for row in rows] == [
+        ("a", "execute"),
+        ("b", "refuse (foreseen)"),
+        ("c", "execute (foreseen)"),
+    ]
 
 
-def test_a_deferral_that_is_foreseen_keeps_nothing_back(tmp_path: Path, node: FakeNode) -> None:
+def test_a_deferral_that_is_foreseen_keeps_nothing_back(made: Queue, node: FakeNode) -> None:
     node.decisions["b"] = deferred
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", "b")
-        made.turn()
-        assert list(made.launched) == [run]
+    run = submitted(made, "a", "b")
+    assert list(made.launched) == [run]
 
 
 def only(*slots: tuple[str, str]) -> Any:
     def decide(form: Any) -> Any:
-        from dataclasses import replace
-
         answer = execute(form)
         kept = [each for each in answer.outputs if (each.asset.partition("/")[2], each.partition) in slots]
         return replace(answer, outcome="restrict", outputs=kept)
@@ -518,21 +482,19 @@ def only(*slots: tuple[str, str]) -> Any:
     return decide
 
 
-def test_a_range_of_partitions_is_made_in_its_permitted_parts(tmp_path: Path, node: FakeNode) -> None:
+def test_a_range_of_partitions_is_made_in_its_permitted_parts(made: Queue, node: FakeNode) -> None:
     node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), execute]
-    with launching(tmp_path, node) as made:
-        run = made.submit("days", partition="mon", last="thu")
-        made.turn()
-        first, second = narrowed(made, run)
-        tags = made.run(first).tags
-        assert (tags["dagster/partition"], "dagster/asset_partition_range_start" in tags) == ("mon", False)
-        tags = made.run(second).tags
-        found = tuple(tags[f"dagster/asset_partition_range_{end}"] for end in ("start", "end"))
-        assert found == ("wed", "thu")
-        made.turn()
-        assert sorted(made.launched) == sorted([first, second])
-        asked = [[each.partition for each in form.steps[0].outputs] for form in node.launches]
-        assert sorted(asked) == [["mon"], ["mon", "tue", "wed", "thu"], ["wed", "thu"]]
+    run = submitted(made, "days", partition="mon", last="thu")
+    first, second = narrowed(made, run)
+    tags = made.run(first).tags
+    assert (tags["dagster/partition"], "dagster/asset_partition_range_start" in tags) == ("mon", False)
+    tags = made.run(second).tags
+    found = tuple(tags[f"dagster/asset_partition_range_{end}"] for end in ("start", "end"))
+    assert found == ("wed", "thu")
+    made.turn()
+    assert sorted(made.launched) == sorted([first, second])
+    asked = [[each.partition for each in form.steps[0].outputs] for form in node.launches]
+    assert sorted(asked) == [["mon"], ["mon", "tue", "wed", "thu"], ["wed", "thu"]]
 
 
 @pytest.mark.quick
@@ -543,8 +505,7 @@ def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path
     node.governs("*/places")
     node.decisions["places"] = [only(*(("places", each) for each in wanted)), execute]
     with launching(tmp_path, node) as made:
-        run = made.submit("places", partition=every[0], last=every[-1])
-        made.turn()
+        run = submitted(made, "places", partition=every[0], last=every[-1])
         runs = narrowed(made, run)
         made.turn()
         assert sorted(made.launched) == sorted(runs)
@@ -556,29 +517,22 @@ def test_a_range_in_two_dimensions_is_made_in_its_permitted_parts(tmp_path: Path
 
 
 @pytest.mark.quick
-def test_assets_that_are_made_together_are_made_together_or_not(tmp_path: Path, node: FakeNode) -> None:
+def test_assets_that_are_made_together_are_made_together_or_not(made: Queue, node: FakeNode) -> None:
     node.decisions["whole"] = only(("left", ""))
     node.decisions["parts"] = only(("one", ""))
-    with launching(tmp_path, node) as made:
-        run = made.submit("left", "right", "one", "two")
-        made.turn()
-        (child,) = narrowed(made, run)
-        selection = made.run(child).asset_selection
-        assert selection is not None
-        assert {key.to_user_string() for key in selection} == {"one"}
+    run = submitted(made, "left", "right", "one", "two")
+    assert assets_left(made, run) == {"one"}
 
 
-def test_a_narrowed_run_may_be_narrowed_again(tmp_path: Path, node: FakeNode) -> None:
+def test_a_narrowed_run_may_be_narrowed_again(made: Queue, node: FakeNode) -> None:
     node.decisions["a"] = refused
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", "other", "one", "two")
-        made.turn()
-        (child,) = narrowed(made, run)
-        node.decisions["other"] = refused
-        made.turn()
-        (grandchild,) = narrowed(made, child)
-        assert grandchild == continuation_of(run, 1)
-        assert made.tags(grandchild)["continues"] == run
+    run = submitted(made, "a", "other", "one", "two")
+    (child,) = narrowed(made, run)
+    node.decisions["other"] = refused
+    made.turn()
+    (grandchild,) = narrowed(made, child)
+    assert grandchild == continuation_of(run, 1)
+    assert made.tags(grandchild)["continues"] == run
 
 
 # Without the queue
@@ -594,13 +548,8 @@ def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node:
         assert message == "Comity: held; it needs: an approval by health/dpo"
 
 
-def test_ungoverned_units_of_a_governed_run_go_along(tmp_path: Path, node: FakeNode) -> None:
+def test_ungoverned_units_of_a_governed_run_go_along(made: Queue, node: FakeNode) -> None:
     node.decisions["free"] = ungoverned
     node.decisions["a"] = refused
-    with launching(tmp_path, node) as made:
-        run = made.submit("a", "free")
-        made.turn()
-        (child,) = narrowed(made, run)
-        selection = made.run(child).asset_selection
-        assert selection is not None
-        assert {key.to_user_string() for key in selection} == {"free"}
+    run = submitted(made, "a", "free")
+    assert assets_left(made, run) == {"free"}

@@ -80,7 +80,6 @@ def test_a_partners_asset_appears_with_its_provenance(node: FakeNode) -> None:
 def test_partitions_of_a_partner_are_those_that_it_has_made(node: FakeNode) -> None:
     node.published = [published("2024-02", 5), published("2024-01", 4)]
     (spec,) = partner_assets(node.home)
-    assert spec.partitions_def is not None
     assert spec.partitions_def.get_partition_keys() == ["2024-01", "2024-02"]
     assert spec.metadata["comity/generation"] == 5
 
@@ -148,7 +147,6 @@ def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(
         ("clinic-south.example/by/day", "2024-01/03"),
     ]
     assert base64.b64decode(node.reads[0].sidecar) == SIDECAR
-    assert spec.partitions_def is not None
     assert spec.partitions_def.get_partition_keys() == ["2024-01/02", "2024-01/03"]
 
 
@@ -158,7 +156,6 @@ def test_a_partition_that_dagster_cannot_hold_stops_nobody(
 ) -> None:
     node.published = [published("fine"), published(partition)]
     (spec,) = partner_assets(node.home)
-    assert spec.partitions_def is not None
     assert spec.partitions_def.get_partition_keys() == ["fine"]
     assert "is left out: Dagster does not take it" in caplog.text
     node.published = [published(partition), replace(published(), asset="clinic-south.example/other")]
@@ -172,7 +169,6 @@ def test_more_partitions_than_are_shown_stop_nobody(
     monkeypatch.setattr("comity.dagster_bridge.partners.assets.PARTITIONS_MAX", 2)
     node.published = [published(str(number), number) for number in range(4)]
     (spec,) = partner_assets(node.home)
-    assert spec.partitions_def is not None
     assert spec.partitions_def.get_partition_keys() == ["2", "3"]
     assert "the newest 2 are kept" in caplog.text
 

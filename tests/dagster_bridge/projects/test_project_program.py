@@ -47,12 +47,12 @@ def written(path: Path, text: str) -> Path:
 
 
 def governed(
-    node: FakeNode, base: Path, *, file: Path | None = None, module: str = "", **more: Any
+    node: FakeNode, folder: Path, *, file: Path | None = None, module: str = "", **more: Any
 ) -> dg.Definitions:
     wanted: dict[str, Any] = {
         "search": [],
         "home": str(node.home),
-        "base": str(base),
+        "base": str(folder / "own"),
         "purpose": "dev",
         **more,
     }
@@ -66,7 +66,7 @@ def names(definitions: dg.Definitions) -> list[str]:
 def test_a_file_by_itself(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "beside.py", "NAME = 'found'\n")
     text = f"from beside import NAME\n{ASSET}\ndefs = dg.Definitions([table])\n"
-    assert names(governed(node, tmp_path / "own", file=written(tmp_path / "a_project.py", text))) == ["table"]
+    assert names(governed(node, tmp_path, file=written(tmp_path / "a_project.py", text))) == ["table"]
 
 
 def test_a_file_of_a_package_is_imported_by_its_whole_name(node: FakeNode, tmp_path: Path) -> None:
@@ -74,14 +74,12 @@ def test_a_file_of_a_package_is_imported_by_its_whole_name(node: FakeNode, tmp_p
     written(tmp_path / "pack" / "assets.py", ASSET)
     text = "import dagster as dg\nfrom .assets import table\nassert __name__ == 'pack.definitions'\n"
     file = written(tmp_path / "pack" / "definitions.py", f"{text}\ndefs = dg.Definitions([table])\n")
-    assert names(governed(node, tmp_path / "own", file=file)) == ["table"]
+    assert names(governed(node, tmp_path, file=file)) == ["table"]
 
 
 def test_a_module_by_its_name(node: FakeNode, tmp_path: Path) -> None:
     written(tmp_path / "src" / "named" / "__init__.py", f"{ASSET}\ndefs = dg.Definitions([table])\n")
-    assert names(governed(node, tmp_path / "own", module="named", search=[str(tmp_path / "src")])) == [
-        "table"
-    ]
+    assert names(governed(node, tmp_path, module="named", search=[str(tmp_path / "src")])) == ["table"]
 
 
 def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> None:
@@ -89,10 +87,10 @@ def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> No
     written(tmp_path / "shop" / "definitions.py", "import sho")
     for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
         with pytest.raises(ProjectError, match=f"there is no module {missing}:"):
-            governed(node, tmp_path / "own", module=name, search=[str(tmp_path)])
+            governed(node, tmp_path, module=name, search=[str(tmp_path)])
     # A mistake within the project keeps its traceback.
     with pytest.raises(ModuleNotFoundError):
-        governed(node, tmp_path / "own", module="shop.definitions")
+        governed(node, tmp_path, module="shop.definitions")
 
 
 def test_it_has_the_directory_and_the_variables_of_the_project(
@@ -110,7 +108,7 @@ assert Path("settings.txt").read_text() == "a line"
 assert (os.environ["A_SETTING"], os.environ["DAGSTER_HOME"]) == ("after", "/of/the/trial")
 """
     file = written(tmp_path / "deep" / "y.py", text)
-    assert names(governed(node, tmp_path / "own", file=file, directory=str(tmp_path))) == ["table"]
+    assert names(governed(node, tmp_path, file=file, directory=str(tmp_path))) == ["table"]
 
 
 @pytest.mark.parametrize(
@@ -119,9 +117,7 @@ assert (os.environ["A_SETTING"], os.environ["DAGSTER_HOME"]) == ("after", "/of/t
     ids=["loose assets", "lazy"],
 )
 def test_definitions_that_are_none_yet(node: FakeNode, tmp_path: Path, end: str) -> None:
-    assert names(governed(node, tmp_path / "own", file=written(tmp_path / "p.py", f"{ASSET}\n{end}"))) == [
-        "table"
-    ]
+    assert names(governed(node, tmp_path, file=written(tmp_path / "p.py", f"{ASSET}\n{end}"))) == ["table"]
 
 
 @pytest.mark.parametrize(
@@ -133,7 +129,7 @@ def test_definitions_that_are_none_yet(node: FakeNode, tmp_path: Path, end: str)
 )
 def test_definitions_that_cannot_be_meant(node: FakeNode, tmp_path: Path, text: str, said: str) -> None:
     with pytest.raises(ProjectError, match=said):
-        governed(node, tmp_path / "own", file=written(tmp_path / "q.py", text))
+        governed(node, tmp_path, file=written(tmp_path / "q.py", text))
 
 
 @pytest.mark.slow
@@ -144,7 +140,7 @@ def test_its_tables_go_to_the_preview_and_not_where_the_project_keeps_them(
     text = f"""{ASSET}
 defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(base_dir={str(real)!r})}})
 """
-    definitions = governed(node, tmp_path / "own", file=written(tmp_path / "r.py", text))
+    definitions = governed(node, tmp_path, file=written(tmp_path / "r.py", text))
     job = definitions.resolve_implicit_global_asset_job_def()
     assert job.execute_in_process().success
     assert (tmp_path / "own" / "table").is_file()
@@ -153,7 +149,7 @@ defs = dg.Definitions([table], resources={{"io_manager": dg.FilesystemIOManager(
     assert not real.exists()
     # A folder with tables of the first release goes on with its IO manager.
     written(tmp_path / "own" / "table.parquet.comity", "")
-    resources = governed(node, tmp_path / "own", file=tmp_path / "r.py").resources or {}
+    resources = governed(node, tmp_path, file=tmp_path / "r.py").resources or {}
     assert isinstance(resources["io_manager"], GovernedFilesIOManager)
 
 
@@ -174,9 +170,7 @@ defs = dg.Definitions(
     [table, reads, observed, dg.SourceAsset("source"), dg.AssetSpec("spec")], resources={{"io_manager": Real()}}
 )
 """
-    definitions = governed(
-        node, tmp_path / "own", file=written(tmp_path / "x.py", text), outside="outside.test"
-    )
+    definitions = governed(node, tmp_path, file=written(tmp_path / "x.py", text), outside="outside.test")
     assert described(definitions)["outside"] == ["observed", "only_named", "source", "spec"]
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
     named = {each.asset for form in node.steps for each in form.inputs}
@@ -193,7 +187,7 @@ def pooled(table, south): assert list(south) == ["days"]
 defs = govern(dg.Definitions([table, pooled, *partner_assets()]), purpose="analytics")
 """
     written(tmp_path / "comity" / "samples" / "south.example" / "released.csv", "days\n7\n")
-    definitions = governed(node, tmp_path / "own", file=written(tmp_path / "w.py", text))
+    definitions = governed(node, tmp_path, file=written(tmp_path / "w.py", text))
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
     assert [(each.step, each.purpose) for each in node.steps] == [("table", "dev"), ("pooled", "dev")]
 
@@ -208,7 +202,7 @@ def elsewhere() -> pd.DataFrame: ...
 
 defs = dg.Definitions([table, written, elsewhere], resources={{"warehouse": dg.mem_io_manager}})
 """
-    said = described(governed(node, tmp_path / "own", file=written(tmp_path / "s.py", text)))
+    said = described(governed(node, tmp_path, file=written(tmp_path / "s.py", text)))
     assert {each["asset"]: bool(each["unbound"]) for each in said["assets"]} == {
         "table": False,
         "written": True,
@@ -237,7 +231,7 @@ def never(fails: pd.DataFrame) -> pd.DataFrame: ...
 
 defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables", selection="table")])
 """
-    definitions = governed(node, tmp_path / "own", file=written(tmp_path / "t.py", text))
+    definitions = governed(node, tmp_path, file=written(tmp_path / "t.py", text))
     assert described(definitions)["jobs"] == ["tables"]
     once = run_once(definitions, job="tables")
     assert (once["success"], [each["assets"] for each in once["outcomes"]]) == (True, [["table"]])
@@ -278,7 +272,7 @@ def wards() -> pd.DataFrame:
 
 defs = dg.Definitions([table, clinics, wards], jobs=[dg.define_asset_job("daily", selection="clinics")])
 """
-    definitions = governed(node, tmp_path / "own", file=written(tmp_path / "v.py", text))
+    definitions = governed(node, tmp_path, file=written(tmp_path / "v.py", text))
     for words, message in (
         ({"select": "key:clinics"}, "clinics: .* --partition south"),
         ({"job": "daily"}, "daily: .* --partition south"),
@@ -295,7 +289,7 @@ defs = dg.Definitions([table, clinics, wards], jobs=[dg.define_asset_job("daily"
 def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> None:
     file = written(tmp_path / "u.py", "def f():\n    return 1 / 0\n\nf()\n")
     with pytest.raises(ZeroDivisionError) as raised:
-        governed(node, tmp_path / "own", file=file)
+        governed(node, tmp_path, file=file)
     lines = shown_traceback(raised.value)
     assert lines[-1] == "ZeroDivisionError: division by zero"
     shown = [line for line in lines if line.strip().startswith("File") and "test_project_program" not in line]
