@@ -41,7 +41,8 @@ class CheckReports:
     def look(self, context: StepExecutionContext, result: object) -> None:
         """Take the check results from a result of the step's function.
 
-        Results for a version that exists are reported at once. Others are reported when the step has made the version.
+        A result for an asset that this step makes is about its new versions, and waits until one is written. A result
+        for another asset is reported at once for each version that the step has read or written.
         If a waiting check blocks and has failed with severity `ERROR`, `require_none_bars` raises for its asset.
 
         Raises:
@@ -56,7 +57,7 @@ class CheckReports:
             only_warns, asset = check_result.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
             name, passed = check[:CHECK_NAME_MAX], check_result.passed
             form = CheckForm(asset, "", name, passed, severity="warn" if only_warns else "error")
-            versions = self._versions(asset)
+            versions = self._checked_versions(asset)
             if not versions:
                 self._waiting.append(form)
                 if is_blocking and not passed and not only_warns:
@@ -76,7 +77,7 @@ class CheckReports:
             if form.asset == asset:
                 self._report(None, replace(form, partition=partition, actuation=version))
 
-    def _versions(self, asset: str) -> list[tuple[str, str]]:
+    def _checked_versions(self, asset: str) -> list[tuple[str, str]]:
         """The partition and the record's id of each version that a check of this asset is about."""
         versions = self.written if asset in self.makes else {**self.reads, **self.written}
         return sorted(

@@ -96,7 +96,10 @@ def asked_again(
 
 
 def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
-    """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it."""
+    """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it.
+
+    An obligation about values may cover further columns or keys.
+    """
     from comity.steps.engines.lost_classes import keys_in
 
     # A permit without a list of columns may allow any column. The empty name stands for that.

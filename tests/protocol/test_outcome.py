@@ -119,8 +119,9 @@ def test_the_meet_keeps_the_laws_of_a_lattice(left: Outcome, middle: Outcome, ri
     """Also in causes: what is said must not depend on which bundle was asked first."""
     assert encode(joined(joined(left, middle), right)) == encode(joined(left, joined(middle, right)))
     assert encode(joined(left, right)) == encode(joined(right, left)), "commutative"
-    assert joined(left, left) == left, "idempotent"
-    assert joined(execute(FULL), left) == left, "execute is the top"
+    for outcome in (left, middle, right):
+        assert joined(outcome, outcome) == outcome, "idempotent"
+        assert joined(execute(FULL), outcome) == outcome, "execute is the top"
 
 
 @given(outcomes, outcomes)

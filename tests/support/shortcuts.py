@@ -7,6 +7,7 @@ and they are measured as in the product. Programs that start anew take no shortc
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import os
@@ -52,15 +53,14 @@ def _pass_over_loaded_modules() -> None:
         later = itertools.takewhile(lambda module: module is not last, reversed(sys.modules.copy().values()))
         return [object.__getattribute__(m, "__dict__") for m in later if issubclass(type(m), ModuleType)]
 
-    known_modules, known_files = [], frozenset()
+    @functools.lru_cache(1)
+    def files_until(_count: int, _newest: object) -> frozenset[str]:
+        return frozenset(file for names in later_names() if isinstance(file := names.get("__file__"), str))
 
     def later_files() -> frozenset[str]:
-        nonlocal known_modules, known_files
-        modules = list(sys.modules.values())
-        if modules != known_modules:
-            files = (names.get("__file__") for names in later_names())
-            known_files, known_modules = frozenset(file for file in files if isinstance(file, str)), modules
-        return known_files
+        with contextlib.suppress(RuntimeError, TypeError):  # another thread imports, or a module has no hash
+            return files_until(len(sys.modules), next(reversed(sys.modules.values())))
+        return files_until(0, object())
 
     measurement.module_files = sources.module_files = lambda: with_own(later_files())
     loaded_files.module_files = lambda: without(later_files(), loaded)

@@ -73,10 +73,16 @@ def test_the_next_step_gets_the_kind_of_table_that_it_names_or_that_was_returned
     assets = [returning(name, value) for name, (value, _) in returned.items()]
     assets += [reading(f"after_{name}", name) for name in returned]
     assets += [reading(kind.__name__, "query", kind) for kind in named]
+
+    @dg.asset(io_manager_key="files")
+    def annotated() -> pa.Table:
+        return TABLE
+
+    assets += [annotated, reading("as_annotated", "annotated", pa.Table)]
     assets += [reading("perhaps", "pandas", Optional[pl.DataFrame])]  # noqa: UP045  # as Dagster names it
     assert materialize(node, *assets, resources=resources(store, tmp_path)).success
     expected = {f"after_{name}": kind for name, (_, kind) in returned.items()}
-    expected |= {kind.__name__: kind for kind in named} | {"perhaps": pl.DataFrame}
+    expected |= {kind.__name__: kind for kind in named} | {"perhaps": pl.DataFrame, "as_annotated": pa.Table}
     assert {name: type(value) for name, value in reading.seen.items()} == expected
     for value in reading.seen.values():
         assert pl.DataFrame(value.collect() if isinstance(value, pl.LazyFrame) else value).equals(frame)

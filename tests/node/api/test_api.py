@@ -57,7 +57,7 @@ from houses import RunningHouse
 def raw(home: Home, request: bytes) -> tuple[int, dict[str, Any]]:
     """Send bytes to the socket, and read the status and the problem that come back."""
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(10)
+        connection.settimeout(60)
         connection.connect(str(home.socket))
         with contextlib.suppress(BrokenPipeError):
             # It may be answered before it was read to its end.

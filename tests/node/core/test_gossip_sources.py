@@ -47,7 +47,7 @@ def test_each_turn_asks_others_as_far_as_there_are_more(names: list[str], about:
 
 
 @pytest.mark.slow
-@settings(max_examples=5)
+@settings(max_examples=20)
 @given(NAMES, st.integers())
 def test_every_node_is_asked_for_its_share(names: list[str], seed: int) -> None:
     """By each of the others, for many things: so three of a dozen are all that is asked once in 220 times."""
