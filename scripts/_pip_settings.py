@@ -22,17 +22,17 @@ def pip_settings() -> dict[str, str]:
     listing = subprocess.run(
         [sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True, check=False
     ).stdout
-    found: dict[str, dict[str, str]] = {"global": {}, "install": {}, ":env:": {}}
+    sections: dict[str, dict[str, str]] = {"global": {}, "install": {}, ":env:": {}}
     for line in listing.splitlines():
         key, _, value = line.partition("=")
         section, _, name = key.rpartition(".")
-        if section in found:
-            found[section][name] = str(ast.literal_eval(value))
+        if section in sections:
+            sections[section][name] = str(ast.literal_eval(value))
     # Without pip there is no list, but its variables may still be set.
     for variable, value in os.environ.items():
         if variable.startswith("PIP_") and value:
-            found[":env:"][variable.removeprefix("PIP_").lower().replace("_", "-")] = value
-    return found["global"] | found["install"] | found[":env:"]
+            sections[":env:"][variable.removeprefix("PIP_").lower().replace("_", "-")] = value
+    return sections["global"] | sections["install"] | sections[":env:"]
 
 
 def uv_has_an_index() -> bool:

@@ -81,8 +81,8 @@ def make_table(member: Organization, rows: int) -> Path:
     duckdb.sql(TABLE.format(rows=rows)).write_parquet(str(path))
     data = path.read_bytes()
     form = ActuationForm(intent, start, "visits", sha256(data).hex(), len(data), "parquet")
-    made = client.actuate(replace(form, rows=rows, columns=COLUMNS))
-    path.with_name(f"{path.name}.comity").write_bytes(base64.b64decode(made.sidecar))
+    actuation = client.actuate(replace(form, rows=rows, columns=COLUMNS))
+    path.with_name(f"{path.name}.comity").write_bytes(base64.b64decode(actuation.sidecar))
     return path
 
 
@@ -129,14 +129,14 @@ def one_round(member: Organization, name: str, file: Path, taken: dict[str, list
             alone.read_parquet(str(file)).create_view("visits")
             for what in ("first", *["further"] * FURTHER):
                 rows = timed(f"{what}_alone", lambda: alone.execute(SQL).fetchall())
-                said = timed(what, partial(session.call, "query", sql=SQL))
-                if said["outcome"] != "restrict" or [r[1] for r in said["rows"]] != [r[1] for r in rows]:
-                    raise SystemExit(f"query: {said}")
+                answer = timed(what, partial(session.call, "query", sql=SQL))
+                if answer["outcome"] != "restrict" or [r[1] for r in answer["rows"]] != [r[1] for r in rows]:
+                    raise SystemExit(f"query: {answer}")
             taken["sandbox_mb"].append(peak_mb(member, "sandbox"))
             timed("make_alone", lambda: alone.sql(SQL).write_parquet(str(key.with_suffix(".parquet"))))
-            said = timed("make", partial(session.call, "make", sql=SQL, asset=f"drafts/{name}"))
-            if said["rows_made"] != len(rows):
-                raise SystemExit(f"make: {said}")
+            answer = timed("make", partial(session.call, "make", sql=SQL, asset=f"drafts/{name}"))
+            if answer["rows_made"] != len(rows):
+                raise SystemExit(f"make: {answer}")
             # `make` ends the sandbox, so the next call starts it again.
             timed("after_make_alone", lambda: alone.execute(SQL).fetchall())
             if not timed("after_make", partial(session.call, "query", sql=SQL))["rows"]:

@@ -35,15 +35,15 @@ CACHES = (certificates.read_file, certificates._signed, byte_readers.dotted, tdx
 
 def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, VerifierContext]]:
     root = made_tpm.ROOT
-    found = {
+    by_kind = {
         "tpm2": (
             made_tpm.MadeTpm().quote(NONCE),
             VerifierContext(T, NONCE, (root.certificate,), frozenset({root.digest})),
         )
     }
     if not vectors.is_dir():
-        made = (make(NONCE, T) for make in (made_evidence.snp, made_evidence.tdx, made_evidence.nitro))
-        return found | {each.kind: (each.quoted, each.given(T, NONCE)) for each in made}
+        samples = (make(NONCE, T) for make in (made_evidence.snp, made_evidence.tdx, made_evidence.nitro))
+        return by_kind | {sample.kind: (sample.quoted, sample.given(T, NONCE)) for sample in samples}
 
     def read(name: str) -> bytes:
         return (vectors / name).read_bytes()
@@ -52,7 +52,7 @@ def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, VerifierContext]]:
         VerifierContext(T, None, (read("snp/milan_cert_chain.pem"),)),
         read("nitro/attestation_2.bin"),
     )
-    return found | {
+    return by_kind | {
         "snp": (Quoted(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
         "snp_vtpm": (
             Quoted(read("azure_snp_vtpm/evidence_v1.json")),
@@ -78,12 +78,12 @@ def bare_rsa(key: RsaKey, signature: bytes, data: bytes, sha: int, salt: int | N
 
 def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
     """Return the distinct signature checks that succeed in `work`, as bare calls. Other checks are overhead."""
-    found: dict[object, Callable[[], None]] = {}
+    checks: dict[object, Callable[[], None]] = {}
 
     def noting(original: Callable[..., bool], bare: Callable[..., None]) -> Callable[..., bool]:
         def verifies(*arguments: Any, **named: Any) -> bool:
             if good := original(*arguments, **named):
-                found[arguments] = partial(bare, *arguments, **named)
+                checks[arguments] = partial(bare, *arguments, **named)
             return good
 
         return verifies
@@ -92,7 +92,7 @@ def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
     EcKey.verifies, RsaKey.verifies = map(noting, originals, (bare_ec, bare_rsa))
     work()
     EcKey.verifies, RsaKey.verifies = originals
-    return list(found.values())
+    return list(checks.values())
 
 
 def one_round(work: Callable[[], object], floor: list[Callable[[], None]], calls: int) -> dict[str, float]:

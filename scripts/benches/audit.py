@@ -34,14 +34,14 @@ def audit(home: Path, out: Path, rows: int) -> tuple[float, float]:
         peak_kb, status = 0, Path(f"/proc/{process.pid}/status")
         # The figure that the kernel gives at the end includes the memory of this process, from before the start.
         while True:
-            found = re.search(r"VmHWM:\s*(\d+)", status.read_text())
-            peak_kb = int(found[1]) if found else peak_kb
+            match = re.search(r"VmHWM:\s*(\d+)", status.read_text())
+            peak_kb = int(match[1]) if match else peak_kb
             with suppress(subprocess.TimeoutExpired):
-                said = json.loads(process.communicate(timeout=0.05)[0])
+                summary = json.loads(process.communicate(timeout=0.05)[0])
                 break
     taken = time.perf_counter() - began
-    if (said.get("rows"), said.get("rows_unproved"), said.get("complete")) != (rows, 0, True):
-        raise SystemExit(f"the report is not whole: {said}")
+    if (summary.get("rows"), summary.get("rows_unproved"), summary.get("complete")) != (rows, 0, True):
+        raise SystemExit(f"the report is not whole: {summary}")
     shutil.rmtree(out)
     return taken, peak_kb * 1024 / 1e6
 

@@ -116,7 +116,7 @@ class Coalition:
     @property
     def pids(self) -> list[int]:
         """The processes of the nodes, in the order of `homes`."""
-        return [each.pid for each in self._processes]
+        return [process.pid for process in self._processes]
 
     def equip(self, home: Home) -> None:
         """Publish the credential under which the node requests automated work."""
@@ -172,8 +172,8 @@ class Jobs:
         )
         if done.returncode != 0:
             raise SystemExit(f"{kind} {asset} of {size} failed:\n{done.stderr[-4000:]}{done.stdout[-4000:]}")
-        said: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-        return said
+        measurement: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+        return measurement
 
 
 def measure(jobs: Jobs, size: int, rounds: int, progress: Callable[[str], None]) -> dict[str, list[float]]:
@@ -187,10 +187,10 @@ def measure(jobs: Jobs, size: int, rounds: int, progress: Callable[[str], None])
         jobs.run(kind, "made", size)
     for number in range(rounds):
         progress(f"{size} bytes: {number + 1} of {rounds}")
-        said = {kind: jobs.run(kind, "made", size) for kind in ("plain", "governed")}
-        if said["plain"]["digest"] != said["governed"]["digest"]:
+        by_kind = {kind: jobs.run(kind, "made", size) for kind in ("plain", "governed")}
+        if by_kind["plain"]["digest"] != by_kind["governed"]["digest"]:
             raise SystemExit("governed and plain have not written the same table")
-        for kind, entry in said.items():
+        for kind, entry in by_kind.items():
             times[f"step_{kind}"].append(entry["step"])
             times[f"run_{kind}"].append(entry["run"])
     return times

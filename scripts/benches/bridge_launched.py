@@ -43,8 +43,8 @@ def measure(place: Path, home: Home, rounds: int, progress: Callable[[str], None
         }
         for number in range(rounds + 1):
             progress(f"launched runs: {number} of {rounds}")
-            for kind, made in kinds.items():
-                took = _took(made, made.launch("plain/launched"))
+            for kind, deployment in kinds.items():
+                took = _took(deployment, deployment.launch("plain/launched"))
                 if number:
                     # The first run of each starts its code server.
                     times[f"launched_{kind}"].append(took)
@@ -75,10 +75,10 @@ def _serving(place: Path, home: Home, kind: str) -> Any:
     return service(place / "dagster", file, home.path, **settings)
 
 
-def _took(made: Service, run: str) -> float:
+def _took(deployment: Service, run: str) -> float:
     """Seconds from the queue to the success."""
-    made.run_until(run, "SUCCESS")
-    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(made.place))) as instance:
+    deployment.run_until(run, "SUCCESS")
+    with dg.DagsterInstance.from_ref(InstanceRef.from_dir(str(deployment.place))) as instance:
         at = {
             entry.dagster_event.event_type_value: entry.timestamp
             for entry in instance.all_logs(run)

@@ -106,8 +106,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         project = bridge_dbt.project(options.base / "dbt", options.size)
         assets, resources = list(project.assets or ()), project.resources or {}
     elif options.shape == "days":
-        made, tags = days(options.size, governed=governed)
-        assets = [made]
+        daily_asset, tags = days(options.size, governed=governed)
+        assets = [daily_asset]
     else:
         assets = small()
     manager = manager_for(options.shape, options.base, str(options.home), governed=governed)
@@ -149,12 +149,12 @@ def measure(
         for number in range(rounds + 1):
             progress(f"{shape} of {size}: {number} of {rounds}")
             for kind in ("plain", "governed"):
-                said = once(kind, shape, size, "bridge_shapes")
+                measurement = once(kind, shape, size, "bridge_shapes")
                 if number:
                     # The first one makes folders and databases.
-                    times[f"{shape}_{kind}"].append(float(said["run"]))
+                    times[f"{shape}_{kind}"].append(float(measurement["run"]))
                 elif kind == "governed":
-                    progress(f"the outcome is {said['outcome'] or 'not recorded'}")
+                    progress(f"the outcome is {measurement['outcome'] or 'not recorded'}")
     return times
 
 

@@ -56,13 +56,15 @@ class Cluster:
             )
             for index in range(members)
         ]
-        said = [self.hear(index) for index in range(members)]
+        greetings = [self.hear(index) for index in range(members)]
         if relay:
-            said = [entry if index == 1 else entry | {"addresses": []} for index, entry in enumerate(said)]
+            greetings = [
+                entry if index == 1 else entry | {"addresses": []} for index, entry in enumerate(greetings)
+            ]
         everybody = names(members)
         self.peers = peers = [
             {"name": f"spiffe://{name}/node/n1", "key": entry["key"], "addresses": entry["addresses"]}
-            for name, entry in zip(everybody, said, strict=True)
+            for name, entry in zip(everybody, greetings, strict=True)
         ]
         for index in range(members):
             self.tell(index, do="peers", peers=[p for i, p in enumerate(peers) if i != index])
@@ -118,27 +120,29 @@ def measure(members: int, rounds: int, many: int, directory: Path, progress: Any
     try:
         progress(f"n={members}: {rounds} decisions and echoes by turns")
         before = cluster.cpu()
-        said = cluster.ask(0, do="latency", rounds=rounds, first=0, quorum=quorum)
+        timings = cluster.ask(0, do="latency", rounds=rounds, first=0, quorum=quorum)
         both = spent(before, cluster.cpu())
         before = cluster.cpu()
         cluster.ask(0, do="echoes", count=rounds, quorum=quorum)
         echo = spent(before, cluster.cpu())
         for who, with_decisions, alone in zip(("requester", "voter"), both, echo, strict=True):
             # There were as many echoes as decisions, by turns.
-            said[f"{who}_cpu"] = with_decisions / (rounds + 10) - alone / rounds
+            timings[f"{who}_cpu"] = with_decisions / (rounds + 10) - alone / rounds
         if many:
             progress(f"n={members}: {many} decisions, 16 at once")
-            said["many"] = cluster.ask(0, do="many", count=many, first=rounds + 10, at_once=16, quorum=quorum)
+            timings["many"] = cluster.ask(
+                0, do="many", count=many, first=rounds + 10, at_once=16, quorum=quorum
+            )
     finally:
         cluster.close()
-    return said
+    return timings
 
 
 def measure_relay(rounds: int, directory: Path) -> dict[str, list[float]]:
     """The latencies of a coalition with direct connections and of one with a relay."""
-    each = max(1, rounds // TURNS)
+    per_turn = max(1, rounds // TURNS)
     # Each turn begins with ten decisions that are not measured.
-    step = each + 10
+    step = per_turn + 10
     clusters: dict[str, Cluster] = {}
     taken: dict[str, list[float]] = {"direct": [], "relay": []}
     try:
@@ -147,7 +151,7 @@ def measure_relay(rounds: int, directory: Path) -> dict[str, list[float]]:
             clusters[kind] = Cluster(MANY_MEMBERS, directory / kind, TURNS * step, relay=kind == "relay")
         for turn in range(TURNS):
             for kind, cluster in clusters.items():
-                taken[kind] += cluster.ask(0, do="latency", rounds=each, first=turn * step, quorum=3)[
+                taken[kind] += cluster.ask(0, do="latency", rounds=per_turn, first=turn * step, quorum=3)[
                     "decide"
                 ]
     finally:
@@ -169,11 +173,11 @@ def figures_of(measured: dict[int, dict[str, Any]]) -> list[dict[str, Any]]:
         *(
             figure(
                 f"latency_p50_n{members}",
-                statistics.median(said["decide"]),
+                statistics.median(timings["decide"]),
                 "s",
-                statistics.median(said["echo"]),
+                statistics.median(timings["echo"]),
             )
-            for members, said in measured.items()
+            for members, timings in measured.items()
         ),
         figure("latency_p99_n7", percentile(seven["decide"], 0.99), "s", percentile(seven["echo"], 0.99)),
         figure("throughput_n4", four["many"]["decide"], "1/s", four["many"]["echo"], rate=True),
@@ -212,7 +216,9 @@ def main() -> None:
             }
             figures = figures_of(measured)
             spreads = {
-                f"{what}_n{n}": said[what] for n, said in measured.items() for what in ("decide", "echo")
+                f"{what}_n{n}": timings[what]
+                for n, timings in measured.items()
+                for what in ("decide", "echo")
             }
     described = machine(load, ROUNDS if options.beside else options.rounds, spreads)
     if not options.json:

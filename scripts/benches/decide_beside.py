@@ -70,7 +70,7 @@ def founded() -> Generator[dict[str, Member]]:
         here = Processes(place, stack)
         members = {name: here.member(name) for name in ("asker", "shared", "partner", "apart")}
         for name, both in COALITIONS.items():
-            here.found(name, [members[each] for each in both], policy({f"*/{name}/**": "plain"}))
+            here.found(name, [members[member] for member in both], policy({f"*/{name}/**": "plain"}))
         yield members
 
 
@@ -101,10 +101,10 @@ def turn(pool: Executor, members: dict[str, Member], load: str, busy: str) -> tu
     end, sender = time.monotonic() + TURN_S, members[busy if is_own else "partner"]
     loads = [pool.submit(until, end, 0, sender.home, busy, partitions) for _ in range(AT_ONCE)]
     quiet: list[float] = []
-    while not any(each.done() for each in loads):
+    while not any(load.done() for load in loads):
         time.sleep(PAUSE_S)
         quiet.append(decide(members["asker"].home, "quiet"))
-    return quiet, [seconds for each in loads for seconds in each.result()]
+    return quiet, [seconds for load in loads for seconds in load.result()]
 
 
 def measure_beside(progress: Callable[[str], None]) -> dict[str, list[float]]:

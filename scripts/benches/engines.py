@@ -99,9 +99,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     with running_clinic(POLICY, RULES + PSEUDONYMS) as node:
         for engine, rows in ((engine, rows) for rows in options.rows for engine in options.engines):
             rounds = options.large_rounds if rows >= LARGE else options.rounds
-            found = in_process(node.home, "engines_job", engine, rows, rounds)
-            figures += figures_of(f"{engine} {rows}", found["times"], found["peak_mb"])
-            times |= {f"{engine} {rows} {name}": values for name, values in found["times"].items()}
+            measured = in_process(node.home, "engines_job", engine, rows, rounds)
+            figures += figures_of(f"{engine} {rows}", measured["times"], measured["peak_mb"])
+            times |= {f"{engine} {rows} {name}": values for name, values in measured["times"].items()}
         if not options.no_lakes:
             appends = in_process(node.home, "engines_lakes", options.rounds)["times"]
             figures += figures_of_lakes(appends)

@@ -82,7 +82,7 @@ BY_HAND: Final = {
 def selections(hand: ByHand) -> dict[str, dict[str, str]]:
     """The columns of each table, restricted by hand."""
     key = os.urandom(32).ljust(64, b"\0")
-    inner, outer = (bytes(each ^ pad for each in key).hex() for pad in (0x36, 0x5C))
+    inner, outer = (bytes(byte ^ pad for byte in key).hex() for pad in (0x36, 0x5C))
     whole = {name: name for name in COLUMNS}
     return {
         "plain": whole,
@@ -131,7 +131,7 @@ def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]
     for name, columns in selections(hand).items():
         table, query = f"{{s}}.{name}", query_of(columns)
         warehouse.run(f"create table {table} as {query}")
-        replace = [each.format(table=table, query=query) for each in hand.replace]
+        replace = [statement.format(table=table, query=query) for statement in hand.replace]
         if name == "plain":
             works[name] = partial(warehouse.run, *replace)
             continue

@@ -82,8 +82,8 @@ class Hierarchy:
         part = len(names) // self._shape[level]
         below = [self._found(names[i : i + part], level - 1) for i in range(0, len(names), part) if level]
         if below:
-            recognised = (recognition_of(each.world, each.first[:8], classes=CLASSES) for each in below)
-            world = above([each.first for each in below], *recognised)
+            recognised = (recognition_of(lower.world, lower.first[:8], classes=CLASSES) for lower in below)
+            world = above([lower.first for lower in below], *recognised)
         else:
             policy = policy_body(assets=(AssetRule("*/shared/**", "shared"), *policy_body().assets))
             world = World(names, policy, edition=Edition.FOURTH)
@@ -93,7 +93,9 @@ class Hierarchy:
     def _agree(self, coalition: Coalition, higher: list[Coalition]) -> None:
         """Each owner gives a standing consent, and agrees to the crossing into each level above."""
         for member in coalition.world.members.values():
-            agreed = (member.transition("*/shared/**", "cross", to=each.world.genesis.id) for each in higher)
+            agreed = (
+                member.transition("*/shared/**", "cross", to=upper.world.genesis.id) for upper in higher
+            )
             coalition.world.tell(member.owner_policy(any_=("standing", START + YEAR)), *agreed)
             member.holdings.governance()
         for child in coalition.below:
@@ -107,12 +109,12 @@ class Hierarchy:
         for coalition in coalitions:
             coalition.network.begin(actor, cost)
 
-    def pool(self, told: Callable[[int, int], object] = lambda *_: None) -> None:
+    def pool(self, on_progress: Callable[[int, int], object] = lambda *_: None) -> None:
         """Make all versions, and pool them level by level."""
         for done, coalition in enumerate(self.all, 1):
             if coalition.below:
-                coalition.network.run(max(each.network.now for each in coalition.below))
-                inputs = [self._cross(each, coalition) for each in coalition.below]
+                coalition.network.run(max(lower.network.now for lower in coalition.below))
+                inputs = [self._cross(lower, coalition) for lower in coalition.below]
             else:
                 inputs = [self._version(coalition, name) for name in coalition.network.names]
             self._begin("pool", coalition.first, coalition)
@@ -126,7 +128,7 @@ class Hierarchy:
             )
             coalition.pooled = _made(coalition, intent)
             coalition.network.check_safety()
-            told(done, len(self.all))
+            on_progress(done, len(self.all))
 
     def _version(self, leaf: Coalition, name: str) -> SignedRecord:
         self._begin("version", name, leaf)
@@ -145,7 +147,7 @@ class Hierarchy:
     def first_leaf(self) -> list[tuple[int, int, int]]:
         """Messages, sent bytes and stored bytes of the first leaf's decisions. Its faults are alike at any size."""
         costs = (*self.costs["leaf version"][: self._shape[0]], self.costs["leaf pool"][0])
-        return [(each.messages, each.sent, each.stored.total()) for each in costs]
+        return [(cost.messages, cost.sent, cost.stored.total()) for cost in costs]
 
     def check(self) -> None:
         """Stop unless all organizations own the result, and the top checks vouchers."""
@@ -168,9 +170,9 @@ class Hierarchy:
         """The size of the result's bundle, and the CPU seconds to verify it from the top's roots alone."""
         top, seconds = self.top, list[float]()
         holdings = top.world[top.first].holdings
-        for made in holdings.get_all(_body(top, top.pooled.id, Actuation).inputs, Actuation):
-            behind = records_behind([made.id], top.world[made.member].holdings)
-            holdings.admit(each.record for each in behind.values())
+        for actuation in holdings.get_all(_body(top, top.pooled.id, Actuation).inputs, Actuation):
+            behind = records_behind([actuation.id], top.world[actuation.member].holdings)
+            holdings.admit(held.record for held in behind.values())
         data = export_bundle([top.pooled.id], holdings).encoded()
 
         def verify() -> None:
@@ -188,9 +190,9 @@ def _made(coalition: Coalition, intent: SignedRecord) -> SignedRecord:
     network, writer = coalition.network, coalition.world[intent.header.member]
     permit: Any = network.decide(intent).permit
     with network.work(writer.name):
-        made = writer.actuate(permit.record)
-    network.keep(writer.name, (each.record for each in writer.holdings.under(permit.id)))
-    return made
+        actuation = writer.actuate(permit.record)
+    network.keep(writer.name, (held.record for held in writer.holdings.under(permit.id)))
+    return actuation
 
 
 def _carry(lower: Coalition, upper: Coalition, wanted: ToVouch) -> None:
@@ -202,15 +204,15 @@ def _carry(lower: Coalition, upper: Coalition, wanted: ToVouch) -> None:
             taken_back = carrier.to_take_back(looked, now)
             carrier.newer_epochs(now)
             due = carrier.plan(looked, now)
-        if taken_back or any(each.objection for each in looked.values()):
-            raise SystemExit(f"{lower.first} cannot vouch: {[each.objection for each in looked.values()]}")
+        if taken_back or any(look.objection for look in looked.values()):
+            raise SystemExit(f"{lower.first} cannot vouch: {[look.objection for look in looked.values()]}")
         for collection in due:
             network.collect(collection)
             if collection.is_complete:
                 with network.work(lower.first):
-                    said = carrier.voucher(collection, int(network.now))
-                upper.network.hand(lower.first, upper.network.names, said)
-        if all(each.is_complete for each in due):
+                    voucher = carrier.voucher(collection, int(network.now))
+                upper.network.hand(lower.first, upper.network.names, voucher)
+        if all(collection.is_complete for collection in due):
             return
     raise SystemExit(f"{lower.first} has not got a voucher")
 
@@ -224,8 +226,10 @@ def _owners(coalition: Coalition) -> Iterator[str]:
     """The owners of a pooled result. A stand-in counts for the owners of the result that has crossed under its name."""
     holdings = coalition.world[coalition.first].holdings
     inputs = holdings.get_all(_body(coalition, coalition.pooled.id, Actuation).inputs, Actuation)
-    groups = (group for each in inputs for group in _body(coalition, each.body.intent, Intent).classes)
-    origins = {each.origin for group in groups for each in group.crossings if each.vouched}
+    groups = (
+        group for actuation in inputs for group in _body(coalition, actuation.body.intent, Intent).classes
+    )
+    origins = {crossing.origin for group in groups for crossing in group.crossings if crossing.vouched}
     state: Any = coalition.pooled.header.governance
     yield from (owner for owner in state.owners if not stands_for(owner))
     for lower in coalition.below:
@@ -259,13 +263,13 @@ def shape_of(text: str) -> tuple[int, ...]:
 
 
 def _progress(what: str) -> Callable[[int, int], None]:
-    def told(done: int, total: int) -> None:
+    def on_progress(done: int, total: int) -> None:
         if done == total or not done % LEAF:
             print(f"  {what}: {done} of {total}", file=sys.stderr, flush=True)
         # A real node does not collect the garbage among the objects of all the other nodes.
         gc.freeze()
 
-    return told
+    return on_progress
 
 
 def main() -> None:
@@ -288,14 +292,14 @@ def main() -> None:
             raise SystemExit(f"the decisions of the first leaf have another cost among {size} organizations")
         for work, costs in hierarchy.costs.items():
             name, row = f"{size} {work}", means(costs)
-            figures += (figure(f"{name} {each}", row[each], unit, None) for each, unit in UNITS.items())
-            spreads[f"{name} cpu"] = [means([each])["cpu"] for each in costs]
-            table.append(f"{name:<22}{len(costs):>6}" + "".join(f"{each:>12.1f}" for each in row.values()))
+            figures += (figure(f"{name} {metric}", row[metric], unit, None) for metric, unit in UNITS.items())
+            spreads[f"{name} cpu"] = [means([cost])["cpu"] for cost in costs]
+            table.append(f"{name:<22}{len(costs):>6}" + "".join(f"{mean:>12.1f}" for mean in row.values()))
         try:
             length, seconds = hierarchy.verified(VERIFICATIONS)
         except VerificationError as exc:
             raise SystemExit(f"the bundle of {size} organizations does not verify: {exc}") from exc
-        spreads[f"{size} verify"], median = [1e3 * each for each in seconds], 1e3 * statistics.median(seconds)
+        spreads[f"{size} verify"], median = [1e3 * took for took in seconds], 1e3 * statistics.median(seconds)
         figures += (
             figure(f"{size} bundle", length / 1e3, "kB", None),
             figure(f"{size} verify", median, "ms", None),

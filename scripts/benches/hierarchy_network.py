@@ -49,10 +49,10 @@ WAIT_S: Final = 30
 TRIES_MAX: Final = 60
 """Waits after which a decision or a voucher counts as failed."""
 CACHES: Final = [
-    each
+    function
     for module in (recognised_coalitions, signing, policy_facts, engine)
-    for each in vars(module).values()
-    if hasattr(each, "cache_clear")
+    for function in vars(module).values()
+    if hasattr(function, "cache_clear")
 ]
 """Verified vouchers, checked keys and answers of rules. Real members share none of them."""
 
@@ -87,7 +87,7 @@ class Network(Simulation):
     def begin(self, actor: str, cost: Cost) -> None:
         """Begin a piece of work. Another honest member is down for all of it. A liar supports its own work."""
         self.liars = {name: LIARS[way] for name, way in self.lies.items() if name != actor}
-        honest = [each for each in self.names if each != actor and each not in self.lies]
+        honest = [name for name in self.names if name != actor and name not in self.lies]
         self.down = {self._random.choice(honest): (self.now, math.inf)} if self.tolerated else {}
         self.cost, self._worked_last = cost, ""
 
@@ -128,7 +128,7 @@ class Network(Simulation):
         began = time.process_time()
         match message:
             case AskArrived(ask, attached):
-                message = AskFrame(ask.encoded(), tuple(each.encoded() for each in attached))
+                message = AskFrame(ask.encoded(), tuple(record.encoded() for record in attached))
             case VoteArrived(_, vote):
                 message = VoteFrame(vote.encoded())
             case VoterAbstained():
@@ -143,10 +143,10 @@ class Network(Simulation):
         """Bring records to members, as a fetch or an offer does."""
         for name in targets:
             if name != source:
-                self._count(source, RecordsFrame(tuple(each.encoded() for each in records)))
+                self._count(source, RecordsFrame(tuple(record.encoded() for record in records)))
             with self.work(name):
                 admitted = self.world[name].holdings.admit(_anew(records)).admitted
-            self.keep(name, (each.record for each in admitted))
+            self.keep(name, (held.record for held in admitted))
 
     def decide(self, intent: SignedRecord, until: Sequence[str] = ("permitted",)) -> TrackedIntent:
         """Let time pass until an intent has one of some standings."""
@@ -169,8 +169,8 @@ class Network(Simulation):
             self.send(carrier, member, lambda: answer(member, request), request)
 
         def answer(member: str, request: AskVoucherFrame) -> None:
-            if (said := self._answer(member, request)) is not None:
-                self.send(member, carrier, lambda: take(member, said), said)
+            if (reply := self._answer(member, request)) is not None:
+                self.send(member, carrier, lambda: take(member, reply), reply)
 
         def take(member: str, reply: Answer) -> None:
             with self.work(carrier):
@@ -193,12 +193,12 @@ class Network(Simulation):
                 return DeclineFrame("records_missing", missing=request.crossings[0].versions)
             case "yes_man":
                 # Its signature is good, and its statement is another one.
-                said = request.statement
-                request = replace(request, statement=replace(said, not_after=said.not_after - 1))
+                statement = request.statement
+                request = replace(request, statement=replace(statement, not_after=statement.not_after - 1))
             case _:
                 pass
         holdings, records = self.world[member].holdings, tuple(map(decode_record, request.records))
-        self.keep(member, (each for each in records if holdings.peek(each.id) is None))
+        self.keep(member, (record for record in records if holdings.peek(record.id) is None))
         with self.work(member):
             answer = answer_of(self.world[member], request, int(self.now))
         self.keep(member, map(decode_record, answer.records[:1]) if isinstance(answer, RecordsFrame) else ())
@@ -207,4 +207,4 @@ class Network(Simulation):
 
 def _anew(records: Iterable[SignedRecord]) -> tuple[SignedRecord, ...]:
     """Records as a receiver decodes them, without the results that the sender's objects have cached."""
-    return tuple(decode_record(each.encoded()) for each in records)
+    return tuple(decode_record(record.encoded()) for record in records)

@@ -85,9 +85,12 @@ def signed_bytes(bundle: Bundle) -> list[tuple[bytes, bytes]]:
         if isinstance(body, NodeCertificate | Credential):
             keys[key_id(body.key)] = body.key.value
     return [
-        (each.value + pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes), keys[each.key])
+        (
+            signature.value + pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes),
+            keys[signature.key],
+        )
         for record in records
-        for each in record.signatures
+        for signature in record.signatures
     ]
 
 

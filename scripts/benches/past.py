@@ -117,13 +117,13 @@ class _Copying:
         intent = self._again(model.intent, (), classes=groups, run=run)
         about = (intent.id,)
         ask = self._again(model.ask, about, intent=intent.id)
-        votes = tuple(self._again(each, about, intent=intent.id, ask=ask.id) for each in model.votes)
+        votes = tuple(self._again(vote, about, intent=intent.id, ask=ask.id) for vote in model.votes)
         ids = tuple(sorted(vote.id for vote in votes))
         permit = self._again(model.permit, about, intent=intent.id, ask=ask.id, votes=ids)
-        made = {"intent": intent.id, "permit": permit.id, "asset": asset}
-        start = self._again(model.start, (permit.id,), run=run, **made)
+        shared_fields = {"intent": intent.id, "permit": permit.id, "asset": asset}
+        start = self._again(model.start, (permit.id,), run=run, **shared_fields)
         version = {"start": start.id, "generation": generation, "previous": previous}
-        actuation = self._again(model.actuation, (permit.id,), **made, **version)
+        actuation = self._again(model.actuation, (permit.id,), **shared_fields, **version)
         self._newest[asset] = actuation.id
         return Decision(intent, ask, votes, permit, start, actuation)
 
@@ -137,8 +137,8 @@ class _Copying:
 
 def _keep(store: Store, decision: Decision) -> Head:
     """Store a decision of this node and its version. Returns the version's head."""
-    intent, ask, made = decision.intent, decision.ask, decision.actuation
-    body: Any = decode_body(made)
+    intent, ask, actuation = decision.intent, decision.ask, decision.actuation
+    body: Any = decode_body(actuation)
     asked: Any = decode_body(intent)
     row = IntentRow(intent.id, asked.run.run, "step", sha256(intent.id), "permitted", b"", intent.header.at)
     store.save_intent(row)
@@ -146,19 +146,19 @@ def _keep(store: Store, decision: Decision) -> Head:
     for vote in decision.votes:
         if vote.header.member == intent.header.member:
             store.vote_once(intent.id, ask.header.at, vote)
-    store.put((intent, decision.permit, decision.start, made), own=True)
+    store.put((intent, decision.permit, decision.start, actuation), own=True)
     store.put(decision.votes)
-    coalition = made.header.coalition or b""
-    slot = slot_subject(coalition, made.header.member, body.asset, "", body.generation)
-    store.file_under(slot, made.id)
-    return Head(coalition, body.asset, "", body.generation, made.id)
+    coalition = actuation.header.coalition or b""
+    slot = slot_subject(coalition, actuation.header.member, body.asset, "", body.generation)
+    store.file_under(slot, actuation.id)
+    return Head(coalition, body.asset, "", body.generation, actuation.id)
 
 
 def _decision(store: Store) -> Decision:
     """The newest decision in a store."""
     (actuation,) = store.of_kind("actuation", limit=1)
-    made: Any = decode_body(actuation)
-    intent, permit, start = store.get([made.intent, made.permit, made.start])
+    body: Any = decode_body(actuation)
+    intent, permit, start = store.get([body.intent, body.permit, body.start])
     permitted: Any = decode_body(permit)
     (ask,) = store.get([permitted.ask])
     return Decision(intent, ask, tuple(store.get(permitted.votes)), permit, start, actuation)

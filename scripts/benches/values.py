@@ -31,7 +31,7 @@ def main() -> None:
     )
     works = {
         "pseudonym": lambda: restricted(table, permitted),
-        "sha256": lambda: [hashlib.sha256(each).digest() for each in texts],
+        "sha256": lambda: [hashlib.sha256(text).digest() for text in texts],
     }
     taken: dict[str, list[float]] = {name: [] for name in works}
     for _ in range(options.rounds):

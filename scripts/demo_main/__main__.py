@@ -285,7 +285,7 @@ def summarize(story: Story, outcome: dict[str, Any], results: Path, problem: str
     `bundle` and `roots` are null if the demo ended before it made them.
     """
     claims = story.outcomes()
-    proof = {name: each.as_json() for name, each in story.proofs.items()}
+    proof = {name: proof.as_json() for name, proof in story.proofs.items()}
     files = {"bundle": results / "survival.bundle", "roots": results / "roots.toml"}
     return {
         **outcome,

@@ -143,7 +143,7 @@ def wait_for_run(instance: dg.DagsterInstance, job: str, statuses: Sequence[str]
 def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
     """Read a run from the event log: how it ended, what it made, and why steps failed."""
     run = instance.get_run_by_id(run_id)
-    made: dict[str, dict[str, Any]] = {}
+    materialized: dict[str, dict[str, Any]] = {}
     failed: dict[str, dict[str, Any]] = {}
     events: dict[str, float] = {}
     for entry in instance.all_logs(run_id):
@@ -153,20 +153,20 @@ def read_run(instance: dg.DagsterInstance, run_id: str) -> dict[str, Any]:
         events.setdefault(event.event_type_value, entry.timestamp)
         if event.event_type is dg.DagsterEventType.ASSET_MATERIALIZATION:
             materialization = event.step_materialization_data.materialization
-            made["/".join(materialization.asset_key.path)] = metadata_values(materialization.metadata)
+            materialized["/".join(materialization.asset_key.path)] = metadata_values(materialization.metadata)
         elif event.event_type is dg.DagsterEventType.STEP_FAILURE:
             data = event.step_failure_data
-            said = data.user_failure_data
+            failure = data.user_failure_data
             failed[event.step_key or ""] = {
-                "description": (said.description if said is not None else None) or str(data.error),
-                "metadata": metadata_values(said.metadata) if said is not None else {},
+                "description": (failure.description if failure is not None else None) or str(data.error),
+                "metadata": metadata_values(failure.metadata) if failure is not None else {},
                 "error": data.error.cls_name if data.error is not None else None,
             }
     return {
         "run": run_id,
         "job": run.job_name if run is not None else "",
         "status": run.status.value if run is not None else "",
-        "made": made,
+        "made": materialized,
         "failed": failed,
         "tags": dict(run.tags) if run is not None else {},
         "events": events,

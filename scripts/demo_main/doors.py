@@ -24,14 +24,14 @@ _OTHERS_ENTER: Final = 0o001
 
 def closed_folders(needed: Iterable[Path]) -> dict[Path, list[Path]]:
     """The topmost folders that other users may not enter, each with what is needed below it."""
-    found: dict[Path, list[Path]] = {}
+    closed: dict[Path, list[Path]] = {}
     for path in needed:
         whole = path.resolve()
         for parent in reversed(whole.parents):
             if not parent.stat().st_mode & _OTHERS_ENTER:
-                found.setdefault(parent, []).append(whole)
+                closed.setdefault(parent, []).append(whole)
                 break
-    return found
+    return closed
 
 
 def open_doors(needed: Iterable[Path]) -> str:

@@ -134,9 +134,9 @@ def _found_coalition(stage: Stage, pool: ThreadPoolExecutor) -> None:
         drafter = cast.institute
         cards = [
             drafter.account.file(
-                drafter.place / f"card-{each.name}.toml", (each.home / "card.toml").read_bytes()
+                drafter.place / f"card-{member.name}.toml", (member.home / "card.toml").read_bytes()
             )
-            for each in cast.organizations
+            for member in cast.organizations
         ]
         for name in ("policy.cedar", "policy.toml", "taxonomy.toml"):
             drafter.account.file(drafter.place / name, (SITE / name).read_bytes())
@@ -159,7 +159,7 @@ def _found_coalition(stage: Stage, pool: ThreadPoolExecutor) -> None:
             return stage.comity(organization, "coalition", "join", copy, "--home", organization.home)
 
         joined = list(pool.map(join, cast.organizations))
-        if not all(each["complete"] for each in joined):
+        if not all(answer["complete"] for answer in joined):
             raise DemoError(f"the coalition is not complete: {joined}")
         story.say(f"{joined[0]['tolerance']}; coalition {joined[0]['coalition'][:16]}")
 
@@ -172,7 +172,7 @@ def _start_nodes(stage: Stage) -> None:
             stage.nodes[organization.name] = Node(stage.supervisor, organization)
             stage.nodes[organization.name].start()
         for node in stage.nodes.values():
-            said = node.wait_until_ready()
+            ready = node.wait_until_ready()
             story.say(
                 f"{node.organization.title}: process {node.pid}"
                 + (
@@ -180,7 +180,7 @@ def _start_nodes(stage: Stage) -> None:
                     if node.organization.account.uid is not None
                     else ""
                 )
-                + f", {said['address']}"
+                + f", {ready['address']}"
             )
         everybody = [organization.member for organization in cast.organizations]
         for node in stage.nodes.values():
@@ -198,12 +198,12 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
     """Publish credentials, the owners' consents, and what the owners release."""
     cast, story = stage.cast, stage.story
     with story.phase("authority", "Credentials, consents, and what the clinics release"):
-        automations = [pool.submit(issue_automation, stage, each) for each in cast.workers]
+        automations = [pool.submit(issue_automation, stage, worker) for worker in cast.workers]
         make_officers_key(stage, cast.officer, stage.browser)
         people = [
-            *(pool.submit(issue, stage, each, "--class", "data-steward",
-                          "--asset", f"{each.organization.member}/**", "--purpose", PURPOSE)
-              for each in cast.stewards.values()),
+            *(pool.submit(issue, stage, steward, "--class", "data-steward",
+                          "--asset", f"{steward.organization.member}/**", "--purpose", PURPOSE)
+              for steward in cast.stewards.values()),
             pool.submit(issue, stage, cast.officer, "--class", "data-protection-officer", "--action", "approve",
                         "--asset", f"{cast.institute.member}/pooled", "--purpose", PURPOSE),
             pool.submit(issue, stage, cast.operator, "--class", "analyst", "--class", "analyst/agent",
@@ -215,17 +215,17 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
         ]
         own = [
             pool.submit(
-                stage.comity, each, "owner-policy", "publish", "--consent", consent, "--home", each.home
+                stage.comity, owner, "owner-policy", "publish", "--consent", consent, "--home", owner.home
             )
-            for each, consent in consents
+            for owner, consent in consents
         ]
-        transitions = {each.member: pool.submit(_release, stage, each) for each, _ in consents}
+        transitions = {owner.member: pool.submit(_release, stage, owner) for owner, _ in consents}
         for future in (*automations, *people, *own):
             future.result()
-        stage.transitions = {member: each.result() for member, each in transitions.items()}
+        stage.transitions = {member: future.result() for member, future in transitions.items()}
         _delegate(stage)
         story.say(
-            "; ".join(f"{each.title}: consent {consent.removeprefix('*=')}" for each, consent in consents)
+            "; ".join(f"{owner.title}: consent {consent.removeprefix('*=')}" for owner, consent in consents)
         )
         story.say(
             f"{cast.operator.spiffe} delegates drafts and outcomes to {cast.agent.spiffe}; both clinics sign that "
@@ -260,8 +260,8 @@ def found_further(
     for file in (*(SITE / name).iterdir(), SITE / "taxonomy.toml"):
         drafter.account.file(folder / file.name, file.read_bytes())
     cards = [
-        drafter.account.file(folder / f"card-{each.name}.toml", (each.home / "card.toml").read_bytes())
-        for each in (drafter, *others)
+        drafter.account.file(folder / f"card-{member.name}.toml", (member.home / "card.toml").read_bytes())
+        for member in (drafter, *others)
     ]
     file = drafter.place / f"{name}.toml"
     stage.comity(

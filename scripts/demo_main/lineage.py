@@ -63,7 +63,7 @@ def read_lineage(bundle: Path) -> Lineage:
     decoded = decode_bundle(bundle.read_bytes())
     records = {record.id: record for record in (*decoded.epochs, *decoded.records)}
     bodies: dict[bytes, Any] = {record_id: decode_body(record) for record_id, record in records.items()}
-    made: dict[bytes, Made] = {}
+    versions: dict[bytes, Made] = {}
     for record_id, body in bodies.items():
         if not isinstance(body, Actuation):
             continue
@@ -75,7 +75,7 @@ def read_lineage(bundle: Path) -> Lineage:
         claim = next(c for c in permit.claims if intent.classes[c.index].asset == body.asset)
         relied = {i: records[i].header for i in ask.relied if i in records}
         state = records[record_id].header.governance
-        made[record_id] = Made(
+        versions[record_id] = Made(
             id=record_id.hex(),
             asset=body.asset,
             rows=body.content.rows,
@@ -92,7 +92,9 @@ def read_lineage(bundle: Path) -> Lineage:
             transitions=tuple(sorted(h.member for h in relied.values() if h.kind == "transition")),
         )
     kinds = Counter(record.header.kind for record in decoded.records)
-    return Lineage(len(decoded.records), len(decoded.epochs), dict(sorted(kinds.items())), _in_order(made))
+    return Lineage(
+        len(decoded.records), len(decoded.epochs), dict(sorted(kinds.items())), _in_order(versions)
+    )
 
 
 def _members(relied: dict[bytes, Any], kind: str, outcome: str, subject: bytes) -> tuple[str, ...]:
@@ -113,16 +115,16 @@ def _spelled(term: Any) -> str:
     )
 
 
-def _in_order(made: dict[bytes, Made]) -> tuple[Made, ...]:
+def _in_order(versions: dict[bytes, Made]) -> tuple[Made, ...]:
     """Inputs come before the versions that were made from them. Otherwise the order is that of the assets' names."""
-    left = sorted(made.values(), key=lambda version: version.asset)
+    left = sorted(versions.values(), key=lambda version: version.asset)
     done: list[Made] = []
     known: set[str] = set()
     while left:
-        ready = [each for each in left if all(i in known for i in each.inputs)]
+        ready = [version for version in left if all(i in known for i in version.inputs)]
         done += ready
-        known.update(each.id for each in ready)
-        left = [each for each in left if each.id not in known]
+        known.update(version.id for version in ready)
+        left = [version for version in left if version.id not in known]
         if not ready:
             raise ValueError("a lineage in which something was made from itself")
     return tuple(done)

@@ -28,11 +28,11 @@ class Session:
         )
 
     def _result(self) -> Any:
-        while (said := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
+        while (reply := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
             pass
-        if "error" in said:
-            raise ProcessEndedError(f"{self._server.name} answers with an error: {said['error']}")
-        return said["result"]
+        if "error" in reply:
+            raise ProcessEndedError(f"{self._server.name} answers with an error: {reply['error']}")
+        return reply["result"]
 
     def call(self, tool: str, **arguments: Any) -> dict[str, Any]:
         """Call a tool, and return its answer."""

@@ -48,14 +48,14 @@ class ObjectStore:
             DemoError: it does not answer in time.
         """
 
-        def made() -> bool:
+        def try_create() -> bool:
             try:
                 self._files().makedirs(BUCKET, exist_ok=True)
             except OSError:
                 return False
             return True
 
-        until(made, READY_S, "the object store")
+        until(try_create, READY_S, "the object store")
 
     def holds(self, name: str, data: bytes) -> bool:
         """Whether the bucket has these bytes under the name of a copy."""

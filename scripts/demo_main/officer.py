@@ -134,8 +134,8 @@ class OfficersBrowser:
             assert self._page is not None
             return str(work(self._page))
 
-        said: str = self._do(at)
-        return said
+        text: str = self._do(at)
+        return text
 
     def _do(self, work: Any) -> Any:
         """Run an action in the browser's thread.

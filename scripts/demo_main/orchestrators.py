@@ -132,12 +132,12 @@ class Orchestrator:
         Raises:
             DemoError: it is not in time.
         """
-        found: list[RunState] = []
+        last_state: list[RunState] = []
 
         def so() -> bool:
             self._require_up()
             state = self.web.state(run)
-            found[:] = [state]
+            last_state[:] = [state]
             return state.status in statuses and all(
                 state.tags.get(f"comity/{name}") == value for name, value in tags.items()
             )
@@ -145,15 +145,15 @@ class Orchestrator:
         try:
             until(so, RUN_S, f"run {run} to be {' or '.join(statuses)}")
         except (DemoError, OrchestratorError) as exc:
-            state = found[0] if found else None
+            state = last_state[0] if last_state else None
             raise DemoError(f"{exc}: {state}{self._running['daemon'].tail()}") from exc
-        return found[0]
+        return last_state[0]
 
     def read(self, run: str) -> Run:
         """Read a run from the webserver: how it ended, what it made, and why steps failed."""
         answer = self.web.ask(_EVENTS, {"run": run})
-        said, log = answer["runOrError"], answer["logsForRun"]
-        made: dict[str, Mapping[str, Any]] = {}
+        details, log = answer["runOrError"], answer["logsForRun"]
+        materialized: dict[str, Mapping[str, Any]] = {}
         failed: dict[str, Mapping[str, Any]] = {}
         times: dict[str, float] = {}
         for event in log["events"]:
@@ -162,15 +162,15 @@ class Orchestrator:
                 name = str(event["eventType"]).replace("RUN_", "PIPELINE_", 1)
                 times.setdefault(name, float(event["timestamp"]) / 1_000)
             if event["__typename"] == "MaterializationEvent":
-                made["/".join(event["assetKey"]["path"])] = _values(event["metadataEntries"])
+                materialized["/".join(event["assetKey"]["path"])] = _values(event["metadataEntries"])
             elif event["__typename"] == "ExecutionStepFailureEvent":
-                told = event["failureMetadata"] or {}
+                failure = event["failureMetadata"] or {}
                 failed[event["stepKey"] or ""] = {
-                    "description": told.get("description") or (event["error"] or {}).get("message", ""),
-                    "metadata": _values(told.get("metadataEntries", [])),
+                    "description": failure.get("description") or (event["error"] or {}).get("message", ""),
+                    "metadata": _values(failure.get("metadataEntries", [])),
                 }
-        tags = {tag["key"]: tag["value"] for tag in said["tags"]}
-        return Run(run, said["jobName"], said["status"], made, failed, tags, times)
+        tags = {tag["key"]: tag["value"] for tag in details["tags"]}
+        return Run(run, details["jobName"], details["status"], materialized, failed, tags, times)
 
     def _require_up(self) -> None:
         for running in self._running.values():

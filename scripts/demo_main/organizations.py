@@ -158,7 +158,7 @@ class Cast:
     @property
     def workers(self) -> tuple[Organization, ...]:
         """The organizations that run Dagster."""
-        return tuple(each for each in self.organizations if each.project)
+        return tuple(organization for organization in self.organizations if organization.project)
 
     @property
     def subjects(self) -> tuple[Subject, ...]:
@@ -172,4 +172,4 @@ class Cast:
 
     @property
     def titles(self) -> dict[str, str]:
-        return {each.member: each.title for each in self.organizations}
+        return {organization.member: organization.title for organization in self.organizations}

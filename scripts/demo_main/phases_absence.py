@@ -33,12 +33,12 @@ def lose_board(stage: Stage) -> None:
         board.kill()
         run = stage.make("make_enrolment")
         require_made(run, "enrolment")
-        said = run.made["enrolment"]
-        permit = stage.decision(cast.institute, said["comity/permit"])
+        metadata = run.made["enrolment"]
+        permit = stage.decision(cast.institute, metadata["comity/permit"])
         voters = {vote["member"] for vote in permit["votes"]}
-        votes = stage.intent(said["comity/intent"])["votes"]
+        votes = stage.intent(metadata["comity/intent"])["votes"]
         story.say(
-            f"process {pid} was killed; enrolment -> {said['comity/outcome']} with {len(voters)} votes: "
+            f"process {pid} was killed; enrolment -> {metadata['comity/outcome']} with {len(voters)} votes: "
             f"{', '.join(sorted(cast.titles[member] for member in voters))}; "
             f"{cast.board.title}: {votes[cast.board.member]}"
         )
@@ -48,7 +48,8 @@ def lose_board(stage: Stage) -> None:
                 "the board is down": not board.up,
                 "the others decided": voters == {cast.north.member, cast.south.member, cast.institute.member},
             },
-            records=made_under(said) | {f"vote_{vote['member']}": vote["vote"] for vote in permit["votes"]},
+            records=made_under(metadata)
+            | {f"vote_{vote['member']}": vote["vote"] for vote in permit["votes"]},
             runs={"decided": run.id},
         )
 
@@ -131,7 +132,7 @@ def bring_board_back(stage: Stage) -> None:
         board = stage.node(cast.board)
         board.start()
         board.wait_until_ready()
-        stage.node(cast.institute).wait_until_connected(*(each.member for each in cast.organizations))
+        stage.node(cast.institute).wait_until_connected(*(peer.member for peer in cast.organizations))
         board.wait_until_voting()
         stage.look_at_decisions()
         held = stage.record(cast.board, stage.revocation)
@@ -160,14 +161,14 @@ def bring_board_back(stage: Stage) -> None:
 def _vote_of_board(stage: Stage, intent: str) -> dict[str, Any]:
     """Wait for the Ethics Board's vote on a partner's intent, and return what its node says about the intent."""
     board = stage.cast.board
-    found: dict[str, Any] = {}
+    view: dict[str, Any] = {}
 
     def voted() -> bool:
-        found.update(stage.node(board).client().intent(intent))
-        return board.member in found["votes"]
+        view.update(stage.node(board).client().intent(intent))
+        return board.member in view["votes"]
 
     until(voted, MEET_S, f"the vote of {board.title}")
-    return found
+    return view
 
 
 def lose_north(stage: Stage) -> None:
@@ -183,7 +184,7 @@ def lose_north(stage: Stage) -> None:
         owners = [need["parameters"].get("member") for need in needs if need["code"] == "consent"]
         votes = failure.get("comity/votes", {})
         standing = stage.intent(failure["comity/intent"])["standing"]
-        others = sorted(each.member for each in (cast.south, cast.institute, cast.board))
+        others = sorted(peer.member for peer in (cast.south, cast.institute, cast.board))
         supporting = sorted(member for member, mode in votes.items() if mode in ("execute", "restrict"))
         story.say(
             f"enrolment -> {failure.get('comity/outcome')} although {len(supporting)} of {len(votes)} support it "
@@ -217,7 +218,7 @@ def lose_two(stage: Stage) -> None:
             (row for row in stage.comity(cast.institute, *words) if row["intent"] == stage.held),
             {"standing": "", "votes": {}, "goes_on_by_itself": False},
         )
-        said = stage.commands.run(cast.institute.account, cast.institute.place, "comity", *words).output
+        output = stage.commands.run(cast.institute.account, cast.institute.place, "comity", *words).output
         silent = sorted(member for member, mode in waiting["votes"].items() if mode == "silent")
         story.say(
             f"{DRAFT} -> {failure.get('comity/outcome')}: {len(votes) - len(silent)} votes of 3; `comity waiting` "
@@ -228,7 +229,7 @@ def lose_two(stage: Stage) -> None:
             {
                 "nothing was made": run.status == "FAILURE" and not run.made,
                 "held": (failure.get("comity/outcome"), waiting["standing"]) == ("held", "held"),
-                "it names the two": silent == away and all(member in said for member in away),
+                "it names the two": silent == away and all(member in output for member in away),
                 "it goes on by itself": waiting["goes_on_by_itself"],
             },
             records={"intent": stage.held},
@@ -267,12 +268,12 @@ def bring_both_back(stage: Stage) -> None:
 
 
 def _went_on(stage: Stage, claim: str, intent: str, run: Run, asset: str, outcome: str) -> None:
-    said = run.made[asset]
+    metadata = run.made[asset]
     stage.story.say(f"{asset} -> {outcome} under the same intent {intent[:16]}; the next run makes it")
     stage.story.claim(
         claim,
-        {"by itself": outcome == "execute", "the same intent": said["comity/intent"] == intent},
-        records=made_under(said),
+        {"by itself": outcome == "execute", "the same intent": metadata["comity/intent"] == intent},
+        records=made_under(metadata),
         runs={"executed": run.id},
     )
 

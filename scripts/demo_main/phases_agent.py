@@ -57,22 +57,22 @@ def _as_operator(stage: Stage, *words: str) -> Any:
 
 
 def _work(stage: Stage, session: Session) -> None:
-    tables = [each["asset"] for each in session.call("assets")["tables"]]
+    tables = [table["asset"] for table in session.call("assets")["tables"]]
     counted = session.call("query", sql=DEATHS)
-    made = session.call("make", sql=MEDIANS, asset="drafts/medians")
+    draft = session.call("make", sql=MEDIANS, asset="drafts/medians")
     stage.story.say(
         f"`assets` lists {' and '.join(tables)}. A query for patients and deaths -> {_outcome(counted)}: "
         f"{' and '.join(str(n) for row in counted['rows'] for n in row)}. "
-        f"It makes drafts/medians from survival -> {_outcome(made)}: {made['rows_made']} rows"
+        f"It makes drafts/medians from survival -> {_outcome(draft)}: {draft['rows_made']} rows"
     )
     stage.story.claim(
         "agent_queried",
         {
             "only the delegated tables": tables == ["drafts/events_by_ecog", "survival"],
             "it got one row": counted["outcome"] == "execute" and len(counted["rows"]) == 1,
-            "it made a draft": (made["outcome"], made["rows_made"]) == ("execute", 2),
+            "it made a draft": (draft["outcome"], draft["rows_made"]) == ("execute", 2),
         },
-        records={"draft": made["version"]},
+        records={"draft": draft["version"]},
     )
 
 
@@ -105,21 +105,21 @@ def _suspend(stage: Stage, session: Session) -> None:
         until(is_permitted, MEET_S, "the permit for drafts/simulation")
         (suspension,) = _as_operator(stage, "suspend")["suspensions"]
         was_running = not making.done()
-    said, members = making.result(), sorted(suspension["acknowledged"])
+    answer, members = making.result(), sorted(suspension["acknowledged"])
     files = list((cast.institute.place / "drafts").rglob("simulation*"))
     stage.story.say(
         "the agent has a permit for drafts/simulation, and its statement runs. The operator suspends the agent; "
         "acknowledged by "
-        f"{', '.join(cast.titles[member] for member in members)}. The statement ends -> {_outcome(said)}; "
-        f"its result is {'kept' if files or said['version'] else 'discarded'}"
+        f"{', '.join(cast.titles[member] for member in members)}. The statement ends -> {_outcome(answer)}; "
+        f"its result is {'kept' if files or answer['version'] else 'discarded'}"
     )
     stage.story.claim(
         "agent_suspended",
         {
             "during its work": was_running,
             "all members acknowledged": members == sorted(cast.titles),
-            "the agent is told": said["code"] == "agent_suspended",
-            "the result is discarded": not said["version"] and not files,
+            "the agent is told": answer["code"] == "agent_suspended",
+            "the result is discarded": not answer["version"] and not files,
         },
         records={"suspension": suspension["record"]},
     )
@@ -132,10 +132,10 @@ def _resume(stage: Stage, session: Session) -> None:
     stage.credentials[agent.path], file = issued["credential"], institute.place / "resumed.credential"
     stage.comity(institute, "record", "show", issued["credential"], "--out", file, "--home", institute.home)
     agent.account.file(agent.place / "agent.credential", file.read_bytes())
-    said = session.call("query", sql=MEDIANS)
-    days = ", ".join(f"{of['cell']}: {days:g} days" for of, days in said["rows"])
+    answer = session.call("query", sql=MEDIANS)
+    days = ", ".join(f"{of['cell']}: {days:g} days" for of, days in answer["rows"])
     stage.story.say(
-        f"the operator resumes the agent. A query for the median survival -> {_outcome(said)}: {days}"
+        f"the operator resumes the agent. A query for the median survival -> {_outcome(answer)}: {days}"
     )
     shown = stage.comity(institute, "agent", "show", agent.path, "--home", institute.home)
     calls = [f"{call['tool']} {_outcome(call)}" for call in reversed(shown["calls"])]
@@ -144,7 +144,7 @@ def _resume(stage: Stage, session: Session) -> None:
     stage.story.claim(
         "agent_resumed",
         {
-            "it works again": said["outcome"] == "execute" and bool(days),
+            "it works again": answer["outcome"] == "execute" and bool(days),
             "still narrowed": issued["reads"] == [f"{institute.member}/survival"],
             "all calls are listed": calls
             == [*worked, "query table_unknown", "make agent_suspended", "query execute"],

@@ -34,8 +34,8 @@ SWTPM = "socket --tpm2 --tpmstate dir=. --server type=unixio,path=tpm --flags st
 def attest(stage: Stage) -> None:
     story, institute, board = stage.story, stage.cast.institute, stage.cast.board
     folder, run = institute.place / REVIEWED, str(uuid.uuid4())
-    here, there = (("--home", each.home, "--coalition", REVIEWED) for each in (institute, board))
-    client, publisher = (stage.node(each).client().within(REVIEWED) for each in (institute, board))
+    here, there = (("--home", member.home, "--coalition", REVIEWED) for member in (institute, board))
+    client, publisher = (stage.node(member).client().within(REVIEWED) for member in (institute, board))
     answers: list[dict[str, Any]] = []
 
     def step(wait_s: int = 1, **variables: str) -> int:
@@ -50,11 +50,11 @@ def attest(stage: Stage) -> None:
 
     def tell(what: str, standing: str) -> None:
         until(lambda: client.intents()[-1]["standing"] == standing, MEET_S, f"the report to be {standing}")
-        said: Any = client.intent(client.intents()[-1]["intent"])
-        evidence: Any = (said["evidence"] or [{"tier": 0, "lines": []}])[0]
-        answers.append(evidence | {name: said[name] for name in ("intent", "outcome", "ask")})
+        view: Any = client.intent(client.intents()[-1]["intent"])
+        evidence: Any = (view["evidence"] or [{"tier": 0, "lines": []}])[0]
+        answers.append(evidence | {name: view[name] for name in ("intent", "outcome", "ask")})
         deciding = next((line["text"] for line in evidence["lines"] if line["deciding"]), "No evidence.")
-        answer = f"{said['outcome']} at tier {evidence['tier']}, intent {said['intent'][:16]}"
+        answer = f"{view['outcome']} at tier {evidence['tier']}, intent {view['intent'][:16]}"
         story.say(f"{what} -> {answer}. {deciding}")
 
     with story.phase("attested", "The institute's report needs tier 1: code that the board recognises"):
@@ -79,10 +79,10 @@ def attest(stage: Stage) -> None:
         with _software_tpm(stage) as attester:
             status = step(int(MEET_S), COMITY_ATTESTER=attester)
         tell(f"the step runs with 1.0 again{' and with swtpm' if attester else ''}", "permitted")
-        found = [(each["outcome"], each["tier"]) for each in answers]
+        outcomes = [(answer["outcome"], answer["tier"]) for answer in answers]
         seen = {
-            "one intent": {each["intent"] for each in answers} == {intent},
-            "deferred and admitted, twice": found == [("defer", 0), ("execute", 1)] * 2,
+            "one intent": {answer["intent"] for answer in answers} == {intent},
+            "deferred and admitted, twice": outcomes == [("defer", 0), ("execute", 1)] * 2,
             "the code stayed the same": answers[2].get("code_recognised") is True,
             "made only in the end": status == 0 and not early,
         }

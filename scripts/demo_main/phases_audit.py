@@ -15,11 +15,11 @@ from demo_main.tampering import copy_without_intent
 def _report(stage: Stage, home: Path, name: str) -> Any:
     """Have the institute write a report, and put it among the results, where the auditor can read it."""
     institute, folder = stage.cast.institute, stage.results / name
-    made = stage.comity(institute, "audit", "--names", "--out", institute.place / name, "--home", home)
+    summary = stage.comity(institute, "audit", "--names", "--out", institute.place / name, "--home", home)
     shutil.copytree(institute.place / name, folder)
     for path in (folder, *folder.rglob("*")):
         path.chmod(0o755 if path.is_dir() else 0o644)
-    return made
+    return summary
 
 
 def _verify(stage: Stage, *words: str | Path) -> Finished:
@@ -33,28 +33,28 @@ def audit(stage: Stage) -> None:
     with story.phase(
         "audit", "An auditor asks the institute for all decisions, and verifies the answer offline"
     ):
-        made = _report(stage, cast.institute.home, "audit")
+        summary = _report(stage, cast.institute.home, "audit")
         done = _verify(stage, stage.results / "audit")
         checked = json.loads(done.output or "{}")
-        story.say(", ".join(f"{count} {outcome}" for outcome, count in made["totals"].items()))
+        story.say(", ".join(f"{count} {outcome}" for outcome, count in summary["totals"].items()))
         story.say(
             f"{checked.get('rows')} rows, {checked.get('rows_unproved')} without proof; level {checked.get('level')}."
-            f" The votes of {len(made['votes'])} members name no intent that is missing"
+            f" The votes of {len(summary['votes'])} members name no intent that is missing"
             if done.status == 0
             else f"comity verify: {done.errors}"
         )
-        witnesses = sorted({each["member"] for each in made["log"]["witnesses"]})
+        witnesses = sorted({witness["member"] for witness in summary["log"]["witnesses"]})
         story.say(f"its log was cosigned by {', '.join(witnesses)}")
-        for part, reasons in made["headline"]["reasons"].items():
-            story.say(f"{part}: {'yes' if made['headline'][part] else 'no'}. {' '.join(reasons)}")
+        for part, reasons in summary["headline"]["reasons"].items():
+            story.say(f"{part}: {'yes' if summary['headline'][part] else 'no'}. {' '.join(reasons)}")
         story.claim(
             "audit_verified",
             {
                 "verified": done.status == 0,
                 "every row is proved": checked.get("rows_unproved") == 0,
-                "the partners were asked": bool(made["votes"]),
-                "nothing is missing": not made["missing"],
-                "partners have cosigned the whole log": bool(witnesses) and not made["log"]["unwitnessed"],
+                "the partners were asked": bool(summary["votes"]),
+                "nothing is missing": not summary["missing"],
+                "partners have cosigned the whole log": bool(witnesses) and not summary["log"]["unwitnessed"],
             },
             records={"survival_actuation": stage.survival},
         )
@@ -114,24 +114,20 @@ def hide(stage: Stage) -> None:
             institute.place / "copy",
         )
         *_, row = (
-            each
-            for each in _rows(earlier)
-            if each["outcome"] == "refuse" and each["member"] == institute.member
+            row for row in _rows(earlier) if row["outcome"] == "refuse" and row["member"] == institute.member
         )
         copy_without_intent(institute.home, copy, bytes.fromhex(row["record"]))
         for path in (copy, *copy.rglob("*")):
             institute.account.give(path, path.stat().st_mode)
-        made = _report(stage, copy, later.name)
+        summary = _report(stage, copy, later.name)
         shutil.rmtree(copy)
         story.say(
             f"SQL on a copy of the node directory removes the refusal {row['decision'][:16]}, with its intent and"
-            f" votes. A report from that copy names {made['missing_count']} missing records, and has no witness"
+            f" votes. A report from that copy names {summary['missing_count']} missing records, and has no witness"
         )
         story.show(f"comity verify {later} --after {earlier}")
         done = _verify(stage, later, "--after", earlier)
-        named = [
-            each for each in json.loads(done.output or "{}").get("missing", ()) if row["decision"] in each
-        ]
+        named = [gap for gap in json.loads(done.output or "{}").get("missing", ()) if row["decision"] in gap]
         story.say(named[0] if named else f"comity verify: {done.errors or done.output}")
         story.claim(
             "removal_found",

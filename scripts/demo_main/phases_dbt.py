@@ -43,23 +43,23 @@ def transform(stage: Stage) -> None:
                 raise DemoError(f"{' '.join(words)} ended with status {done.status}:\n{done.errors[-4000:]}")
         run = stage.worker(south).read("transform")
         require_made(run, "by_sex")
-        said = run.made["by_sex"]
-        record = stage.record(south, said["comity/record"])
+        metadata = run.made["by_sex"]
+        record = stage.record(south, metadata["comity/record"])
         content = record["body"]["content"]
         story.say(
-            f"by_sex -> {said['comity/outcome']}: {content['rows']} rows, columns {', '.join(content['columns'])}. "
+            f"by_sex -> {metadata['comity/outcome']}: {content['rows']} rows, columns {', '.join(content['columns'])}. "
             "excerpt -> refuse: it would hold single patients, and no policy classes it. dbt leaves it out"
         )
         story.claim(
             "models_decided",
             {
                 "one model is made": set(run.made) == {"by_sex"},
-                "from the release": said["comity/inputs"][0]["asset"] == f"{south.member}/released",
+                "from the release": metadata["comity/inputs"][0]["asset"] == f"{south.member}/released",
             },
             records={
-                "intent": said["comity/intent"],
-                "permit": said["comity/permit"],
-                "actuation": said["comity/record"],
+                "intent": metadata["comity/intent"],
+                "permit": metadata["comity/permit"],
+                "actuation": metadata["comity/record"],
             },
             runs={"dbt": run.id},
         )

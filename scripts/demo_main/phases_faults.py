@@ -61,7 +61,7 @@ def export(stage: Stage) -> None:
                 "a changed bit is found": again.status != 0,
             },
             records={"survival_actuation": stage.survival}
-            | {f"{made.member}/{made.name}": made.id for made in lineage.made},
+            | {f"{version.member}/{version.name}": version.id for version in lineage.made},
         )
         if done.status != 0:
             story.say(f"comity verify: {done.errors or done.output}")
@@ -105,8 +105,10 @@ def tamper(stage: Stage) -> None:
         intent = stage.intent(failure["comity/intent"])
         again = stage.make("make_enrolment")
         require_made(again, "enrolment")
-        said = again.made["enrolment"]
-        story.say(f"after the file is restored: enrolment -> {said['comity/outcome']}, under the same intent")
+        metadata = again.made["enrolment"]
+        story.say(
+            f"after the file is restored: enrolment -> {metadata['comity/outcome']}, under the same intent"
+        )
         story.claim(
             "tampered_input_refused",
             {
@@ -114,12 +116,12 @@ def tamper(stage: Stage) -> None:
                 "nothing was made": run.status == "FAILURE" and not run.made,
                 "because of its content": "content_changed" in run.codes("comity/causes"),
                 "of that very input": failure.get("comity/input") == f"{cast.south.member}/released",
-                "then the same intent": said["comity/intent"] == intent["intent"],
+                "then the same intent": metadata["comity/intent"] == intent["intent"],
             },
             records={
                 "intent": intent["intent"],
                 "permit": intent["permit"],
-                "actuation": said["comity/record"],
+                "actuation": metadata["comity/record"],
             },
             runs={"refused": run.id, "restored": again.id},
         )
@@ -149,10 +151,10 @@ def replay(stage: Stage) -> None:
         story.say(f"the institute's read -> {failure.get('comity/outcome')}: {spelled(causes)}")
         again = stage.make("make_enrolment")
         require_made(again, "enrolment")
-        said = again.made["enrolment"]
-        read = [each["actuation"] for each in said["comity/inputs"]]
+        metadata = again.made["enrolment"]
+        read = [source["actuation"] for source in metadata["comity/inputs"]]
         story.say(
-            f"after the newest file is restored: enrolment -> {said['comity/outcome']}, under the same intent"
+            f"after the newest file is restored: enrolment -> {metadata['comity/outcome']}, under the same intent"
         )
         story.claim(
             "replayed_input_refused",
@@ -161,13 +163,13 @@ def replay(stage: Stage) -> None:
                 "nothing was made": run.status == "FAILURE" and not run.made,
                 "because it is another generation": "lineage_of_another" in run.codes("comity/causes"),
                 "of that very input": failure.get("comity/input") == f"{cast.south.member}/released",
-                "then the same intent": said["comity/intent"] == failure.get("comity/intent"),
+                "then the same intent": metadata["comity/intent"] == failure.get("comity/intent"),
                 "from the newest": newer.made["released"]["comity/record"] in read,
             },
             records={
-                "intent": said["comity/intent"],
-                "permit": said["comity/permit"],
-                "actuation": said["comity/record"],
+                "intent": metadata["comity/intent"],
+                "permit": metadata["comity/permit"],
+                "actuation": metadata["comity/record"],
                 "newest": newer.made["released"]["comity/record"],
             },
             runs={"released": newer.id, "refused": run.id, "restored": again.id},

@@ -23,8 +23,10 @@ def introduce_ballots(stage: Stage) -> None:
     with story.phase("ballots", "All four agree that from now on a quorum of them can change the coalition"):
         others = (cast.north, cast.south, cast.board)
         _change(stage, cast.institute, others, "one_may_be_away", "coalition", "upgrade", "--ballots")
-        said = stage.node(cast.institute).client().status()
-        story.say(f"epoch {said['epoch']} is in force: the next change needs {said['quorum']} of 4 members")
+        status = stage.node(cast.institute).client().status()
+        story.say(
+            f"epoch {status['epoch']} is in force: the next change needs {status['quorum']} of 4 members"
+        )
 
 
 def changed_policy() -> dict[str, bytes]:
@@ -49,22 +51,22 @@ def change_policy(stage: Stage) -> None:
         )
         run = stage.make(DRAFT_JOB)
         require_made(run, DRAFT)
-        said = run.made[DRAFT]
-        decision = stage.decision(cast.institute, said["comity/permit"])
+        metadata = run.made[DRAFT]
+        decision = stage.decision(cast.institute, metadata["comity/permit"])
         sentences = {cause["message"] for vote in decision["votes"] for cause in _causes(vote)}
         story.say(
-            f"{DRAFT} -> {said['comity/outcome']}, without a restart of any node: "
-            f"{said.get('comity/rows_withheld')} row withheld. {' '.join(sorted(sentences))}"
+            f"{DRAFT} -> {metadata['comity/outcome']}, without a restart of any node: "
+            f"{metadata.get('comity/rows_withheld')} row withheld. {' '.join(sorted(sentences))}"
         )
         story.claim(
             "policy_changed",
             {
                 "the board is down": not stage.node(cast.board).up,
                 "decided in the new epoch": decision["epoch"] == epoch,
-                "by the new rule": (said["comity/outcome"], said.get("comity/rows_withheld"))
+                "by the new rule": (metadata["comity/outcome"], metadata.get("comity/rows_withheld"))
                 == ("restrict", 1),
             },
-            records={"epoch": epoch, **made_under(said)},
+            records={"epoch": epoch, **made_under(metadata)},
             runs={"restricted": run.id},
         )
 
@@ -81,21 +83,21 @@ def dismiss(stage: Stage) -> None:
         members = {row["member"] for row in status["members"]}
         run = stage.make("make_enrolment")
         require_made(run, "enrolment")
-        said = run.made["enrolment"]
-        decision = stage.decision(cast.institute, said["comity/permit"])
+        metadata = run.made["enrolment"]
+        decision = stage.decision(cast.institute, metadata["comity/permit"])
         voters = {vote["member"] for vote in decision["votes"]}
         story.say(
-            f"epoch {status['epoch']} has {len(members)} members; enrolment -> {said['comity/outcome']} with "
+            f"epoch {status['epoch']} has {len(members)} members; enrolment -> {metadata['comity/outcome']} with "
             f"{len(voters)} votes of {status['quorum']}"
         )
         story.claim(
             "member_dismissed",
             {
-                "it is no member": members == {each.member for each in (cast.south, *others)},
+                "it is no member": members == {peer.member for peer in (cast.south, *others)},
                 "decided in the new epoch": decision["epoch"] == epoch,
                 "by all who are left": voters == members,
             },
-            records={"epoch": epoch, **made_under(said)},
+            records={"epoch": epoch, **made_under(metadata)},
             runs={"decided": run.id},
         )
 
@@ -114,10 +116,10 @@ def _change(
     """
     file = author.place / f"{reason}.toml"
     stage.comity(author, *words, "--out", file, "--home", author.home)
-    said = stage.comity(author, "coalition", "propose", file, "--reason", reason, "--home", author.home)
+    proposal = stage.comity(author, "coalition", "propose", file, "--reason", reason, "--home", author.home)
 
     def sign(other: Organization) -> None:
-        copy = proposal_file(Home(other.home), bytes.fromhex(said["draft"]))
+        copy = proposal_file(Home(other.home), bytes.fromhex(proposal["draft"]))
         until(copy.exists, MEET_S, f"the proposal to reach {other.title}")
         stage.comity(other, "coalition", "sign", copy, "--yes", "--home", other.home)
 
@@ -127,9 +129,9 @@ def _change(
         # A node writes this file when the epoch is in force for it.
         kept = Home(organization.home).coalition
         until(
-            lambda kept=kept: len(read_coalition(kept).epochs) > said["epoch"],
+            lambda kept=kept: len(read_coalition(kept).epochs) > proposal["epoch"],
             MEET_S,
-            f"{organization.title} to be in epoch {said['epoch']}",
+            f"{organization.title} to be in epoch {proposal['epoch']}",
         )
-    draft: str = said["draft"]
+    draft: str = proposal["draft"]
     return draft

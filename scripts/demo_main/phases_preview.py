@@ -26,27 +26,27 @@ def preview(stage: Stage) -> None:
         )
         run = stage.make("make_enrolment", COMITY_PREVIEW=PREVIEW, **variables_in(token))
         require_made(run, "enrolment")
-        said = run.made["enrolment"]
+        metadata = run.made["enrolment"]
         apart = institute.assets / ".apart" / realm
-        made = {path.name for path in apart.iterdir()}
+        file_names = {path.name for path in apart.iterdir()}
         stage.comity(institute, "preview", "end", PREVIEW, "--folder", institute.assets, "--yes", *home)
         story.say(
-            f"enrolment -> {said['comity/outcome']} in {realm}, with a token for that realm alone. Then the preview "
-            "ends: its data is deleted, and its credential and its token are revoked"
+            f"enrolment -> {metadata['comity/outcome']} in {realm}, with a token for that realm alone. "
+            "Then the preview ends: its data is deleted, and its credential and its token are revoked"
         )
         story.claim(
             "preview_apart",
             {
-                "made in the preview": stage.record(institute, said["comity/record"])["header"]["realm"]
+                "made in the preview": stage.record(institute, metadata["comity/record"])["header"]["realm"]
                 == realm,
-                "beside production": "enrolment.parquet" in made
+                "beside production": "enrolment.parquet" in file_names
                 and not (institute.assets / "enrolment.parquet").exists(),
                 "nothing is left": not apart.exists(),
             },
             records={
-                "intent": said["comity/intent"],
-                "permit": said["comity/permit"],
-                "actuation": said["comity/record"],
+                "intent": metadata["comity/intent"],
+                "permit": metadata["comity/permit"],
+                "actuation": metadata["comity/record"],
             },
             runs={"preview": run.id},
         )

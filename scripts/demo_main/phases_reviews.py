@@ -32,8 +32,8 @@ def review(stage: Stage) -> None:
         _issue_approver(stage, cast.reviewer, "data-steward")
         code = (project / FILE).read_bytes()
         first = _review(stage, code)
-        said = _make(stage).made[ASSET]
-        story.say(f"{cast.reviewer.spiffe} has reviewed the code of {ASSET} -> {said['comity/outcome']}")
+        metadata = _make(stage).made[ASSET]
+        story.say(f"{cast.reviewer.spiffe} has reviewed the code of {ASSET} -> {metadata['comity/outcome']}")
         code = code.replace(BEFORE.encode(), AFTER.encode())
         authorship = _sign_as_author(stage, code)
         institute.account.file(project / FILE, code)
@@ -54,17 +54,18 @@ def review(stage: Stage) -> None:
         once = _make(stage)
         institute.account.file(project / "plots.py", b'COLOUR = "blue"\n')
         twice = _make(stage)
-        made = [run.made[ASSET] for run in (once, twice)]
-        stage.outcomes = made[-1]["comity/record"]
+        versions = [run.made[ASSET] for run in (once, twice)]
+        stage.outcomes = versions[-1]["comity/record"]
         story.say(
-            f"the reviewer signs once, from a checkout at {cast.south.title}. {ASSET} -> {made[0]['comity/outcome']}. "
-            f"The project gets an unrelated file, and the review covers the next run -> {made[1]['comity/outcome']}"
+            f"the reviewer signs once, from a checkout at {cast.south.title}. "
+            f"{ASSET} -> {versions[0]['comity/outcome']}. "
+            f"The project gets an unrelated file, and the review covers the next run -> {versions[1]['comity/outcome']}"
         )
         (before,), (after,), (signed,) = first["code"], second["code"], second["statements"]
         seen = {
             "the code digest has changed": before["digest"] != after["digest"],
             "the reviewer saw the author": after["authors"] == [cast.agent.spiffe],
-            "two decisions": made[0]["comity/permit"] != made[1]["comity/permit"],
+            "two decisions": versions[0]["comity/permit"] != versions[1]["comity/permit"],
             "the new code ran": "deaths" in pd.read_parquet(institute.assets / f"{ASSET}.parquet"),
         }
         runs = {"once": once.id, "twice": twice.id}
@@ -98,7 +99,7 @@ def _sign_as_author(stage: Stage, code: bytes) -> str:
     """The agent cannot read the node directory. So it signs into a file, which the institute submits."""
     agent, institute = stage.cast.agent, stage.cast.institute
     out = agent.place / "authorship.record"
-    said = stage.commands.comity(
+    answer = stage.commands.comity(
         agent.account,
         agent.place,
         *("code", "author", ASSET, "--checkout", _checkout(agent, code), "--yes", "--out", out),
@@ -106,7 +107,7 @@ def _sign_as_author(stage: Stage, code: bytes) -> str:
     )
     sent = institute.account.file(institute.place / out.name, out.read_bytes())
     stage.comity(institute, "record", "submit", sent, "--home", institute.home)
-    return str(said["statements"][0]["record"])
+    return str(answer["statements"][0]["record"])
 
 
 def _make(stage: Stage) -> Run:
@@ -119,7 +120,9 @@ def approve(stage: Stage) -> None:
     """The institute's daemon runs all the time, and its sensor copies the result only after the approval."""
     cast, story = stage.cast, stage.story
     institute, south, officer = cast.institute, cast.south, cast.institute_officer
-    own, copy = (each / f"{ASSET}.parquet" for each in (institute.assets, cast.exchange / institute.member))
+    own, copy = (
+        folder / f"{ASSET}.parquet" for folder in (institute.assets, cast.exchange / institute.member)
+    )
     with (
         story.phase("result", "The result waits for the institute's officer. Then a sensor copies it"),
         closing(OfficersBrowser(stage.browser.program)) if stage.browser else nullcontext() as browser,

@@ -40,9 +40,9 @@ def _keys_of_board(stage: Stage) -> list[object]:
     """The keys that Clinic South has given to the Ethics Board, by its records."""
     south, board = stage.cast.south, stage.cast.board
     return [
-        each
-        for each in stage.comity(south, "uses", ASSET, "--home", south.home)["keys"]
-        if board.member in each["who"]
+        key
+        for key in stage.comity(south, "uses", ASSET, "--home", south.home)["keys"]
+        if board.member in key["who"]
     ]
 
 

@@ -27,7 +27,7 @@ def second_coalition(stage: Stage) -> None:
         require_made(run, "summary")
         out = institute.place / "summary.bundle"
         stage.comity(institute, "lineage", "export", "summary", "--out", out, *here)
-        made = stage.node(institute).client().within(REGISTER).lineage("summary")["actuations"][0]
+        version = stage.node(institute).client().within(REGISTER).lineage("summary")["actuations"][0]
         story.say("summary from pooled -> refuse: the clinics own it, and have not agreed that it crosses")
         story.say(
             f"summary from survival -> {run.made['summary']['comity/outcome']}, by both coalitions. The register's "
@@ -40,6 +40,6 @@ def second_coalition(stage: Stage) -> None:
                 "owners keep their say": "crossing_not_agreed" in refused.output,
                 "nothing else crosses": not any(name.encode() in out.read_bytes() for name in unknown),
             },
-            records={"actuation": made["actuation"]},
+            records={"actuation": version["actuation"]},
             runs={"summary": run.id},
         )

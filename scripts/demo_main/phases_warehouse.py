@@ -52,23 +52,23 @@ def query(stage: Stage) -> None:
                 )
             with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
                 cursor.execute("select * from cohort")
-                columns, rows = [each[0] for each in cursor.description or ()], cursor.fetchall()
+                columns, rows = [column[0] for column in cursor.description or ()], cursor.fetchall()
         run = stage.worker(south).read("warehouse")
         require_made(run, "admissions", "cohort")
-        loaded, made = run.made["admissions"], run.made["cohort"]
+        loaded, cohort = run.made["admissions"], run.made["cohort"]
         story.say(
             f"admissions -> {loaded['comity/outcome']}: the step loads it, and Comity hashes it in the server. "
-            f"cohort -> {made['comity/outcome']}: {len(rows)} rows, columns {', '.join(columns)}, such as {rows[0]}"
+            f"cohort -> {cohort['comity/outcome']}: {len(rows)} rows, columns {', '.join(columns)}, such as {rows[0]}"
         )
         story.claim(
             "restricted_in_postgresql",
             {
                 "the institution is withheld": "inst" not in columns
-                and made["comity/columns_withheld"] == ["inst"],
+                and cohort["comity/columns_withheld"] == ["inst"],
                 "patients have pseudonyms": all(row[0].startswith("p_") for row in rows),
                 "ages are decades": all(row[1] % 10 == 0 for row in rows),
-                "the input was verified": made["comity/inputs"][0]["actuation"] == loaded["comity/record"],
+                "the input was verified": cohort["comity/inputs"][0]["actuation"] == loaded["comity/record"],
             },
-            records={"intent": made["comity/intent"], "actuation": made["comity/record"]},
+            records={"intent": cohort["comity/intent"], "actuation": cohort["comity/record"]},
             runs={"warehouse": run.id},
         )

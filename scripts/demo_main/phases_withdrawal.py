@@ -36,17 +36,17 @@ def withdraw(stage: Stage) -> None:
             institute, "node", "prune", "--out-of-date", institute.assets, "--yes", "--home", institute.home
         )
 
-        def told() -> dict[str, Any]:
+        def counts() -> dict[str, Any]:
             old = at_south.made_from("referrals")["out_of_date"]
-            return next(
-                (dict(each) for each in old if each["asset"] == linked), {"versions": 0, "deleted": -1}
-            )
+            return next((dict(row) for row in old if row["asset"] == linked), {"versions": 0, "deleted": -1})
 
         until(
-            lambda: told()["deleted"] == told()["versions"], MEET_S, "Clinic South to learn of the deletion"
+            lambda: counts()["deleted"] == counts()["versions"],
+            MEET_S,
+            "Clinic South to learn of the deletion",
         )
         story.say(
-            f"its operator deletes the {told()['deleted']} old versions, and Clinic South has its signed word"
+            f"its operator deletes the {counts()['deleted']} old versions, and Clinic South has its signed word"
         )
         story.claim(
             "withdrawal_reached",

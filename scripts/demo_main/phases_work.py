@@ -59,7 +59,7 @@ def _launched(stage: Stage) -> Run:
     service = stage.service(stage.cast.north)
     service.wait_until_ready()
     steward = stage.cast.stewards["north"]
-    said = stage.commands.comity(
+    answer = stage.commands.comity(
         steward.account,
         steward.place,
         *("launch", "release", "--url", service.url, "--wait", str(int(RUN_S))),
@@ -67,9 +67,9 @@ def _launched(stage: Stage) -> Run:
         *(part for asset in RELEASED for part in ("--asset", f"{steward.organization.member}/{asset}")),
         *("--home", steward.organization.home),
     )
-    stage.launched = said["run"]
-    state = service.wait_for(said["run"], "SUCCESS", outcome="restrict", launch="handed")
-    run = service.read(said["run"])
+    stage.launched = answer["run"]
+    state = service.wait_for(answer["run"], "SUCCESS", outcome="restrict", launch="handed")
+    run = service.read(answer["run"])
     permit = stage.node(stage.cast.north).client().within(OWN).decision(run.made["patients"]["comity/permit"])
     began = run.events.get("PIPELINE_START", 0.0)
     stage.story.say(
@@ -83,7 +83,7 @@ def _launched(stage: Stage) -> Run:
             "decided before it began": state.tags["comity/launch"] == "handed" and permit["t"] <= began,
             "asked for by the steward": stage.requester(stage.cast.north, run) == steward.spiffe,
         },
-        records=_ids("north", run.made["released"]) | {"ticket": said["ticket"]},
+        records=_ids("north", run.made["released"]) | {"ticket": answer["ticket"]},
         runs={"launched": run.id},
     )
     return run
@@ -122,13 +122,13 @@ def require_made(run: Run, *assets: str) -> None:
 
 def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: int) -> None:
     """Check the asset that is permitted whole, and stays at home."""
-    said = run.made["patients"]
+    metadata = run.made["patients"]
     own = stage.node(organization).client().within(OWN)
-    permit: dict[str, Any] = dict(own.decision(said["comity/permit"]))
-    content = own.record(said["comity/record"])["body"]["content"]
+    permit: dict[str, Any] = dict(own.decision(metadata["comity/permit"]))
+    content = own.record(metadata["comity/record"])["body"]["content"]
     name = f"{organization.member}/patients".encode()
-    partners = [each for each in stage.cast.organizations if each is not organization]
-    stores = [file for each in partners for file in each.home.glob("store*")]
+    partners = [other for other in stage.cast.organizations if other is not organization]
+    stores = [file for partner in partners for file in partner.home.glob("store*")]
     stage.story.claim(
         "decided_at_home",
         {
@@ -136,7 +136,7 @@ def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: 
             "partners' stores lack the name": bool(stores)
             and not any(name in f.read_bytes() for f in stores),
         },
-        records=_ids(organization.name, said),
+        records=_ids(organization.name, metadata),
     )
     home = organization.assets / "patients"
     away = stage.cast.exchange / organization.member / "patients"
@@ -147,32 +147,32 @@ def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: 
     stage.story.claim(
         "executed",
         {
-            "executed": (said["comity/outcome"], permit["outcome"]) == ("execute", "execute"),
+            "executed": (metadata["comity/outcome"], permit["outcome"]) == ("execute", "execute"),
             "all rows": content["rows"] == rows,
             "at home only": home.exists() and not away.exists(),
         },
-        records=_ids(organization.name, said),
+        records=_ids(organization.name, metadata),
         runs={organization.name: run.id},
     )
 
 
 def _look_at_released(stage: Stage, organization: Organization, run: Run, expected: pd.DataFrame) -> None:
     """Check the asset that is permitted in part: its columns, its rows, and the values that are withheld."""
-    said = run.made["released"]
-    permit = stage.decision(organization, said["comity/permit"])
-    content = stage.record(organization, said["comity/record"])["body"]["content"]
+    metadata = run.made["released"]
+    permit = stage.decision(organization, metadata["comity/permit"])
+    content = stage.record(organization, metadata["comity/record"])["body"]["content"]
     stage.rows_released += content["rows"]
     if organization is stage.cast.south:
-        stage.released_before = said["comity/record"]
+        stage.released_before = metadata["comity/record"]
     path = stage.cast.exchange / organization.member / "released.parquet"
     table = pd.read_parquet(path)
     in_bucket = organization is not stage.cast.north or stage.store.holds(
         f"{organization.member}/released.parquet", path.read_bytes()
     )
-    obligations = [term["message"] or term["code"] for term in said.get("comity/obligations", [])]
+    obligations = [term["message"] or term["code"] for term in metadata.get("comity/obligations", [])]
     stage.story.say(
         f"{organization.title}: released -> {permit['outcome']}: {content['rows']} rows, columns "
-        f"{', '.join(content['columns'])}; withheld: {', '.join(said.get('comity/columns_withheld', []))}; "
+        f"{', '.join(content['columns'])}; withheld: {', '.join(metadata.get('comity/columns_withheld', []))}; "
         f"{'; '.join(obligations)}"
     )
     withheld = [row for row in stage.withheld(organization) if row["asset"].endswith("/released")]
@@ -183,13 +183,13 @@ def _look_at_released(stage: Stage, organization: Organization, run: Run, expect
     stage.story.claim(
         "restricted",
         {
-            "restricted": (said["comity/outcome"], permit["outcome"]) == ("restrict", "restrict"),
+            "restricted": (metadata["comity/outcome"], permit["outcome"]) == ("restrict", "restrict"),
             "columns": tuple(content["columns"]) == tuple(table.columns) == STUDIED,
             "the right rows": content["rows"] == len(table) and table.equals(expected.reset_index(drop=True)),
             "the same in the bucket": in_bucket,
-            "what is withheld": sum(row["rows"] for row in withheld) == said.get("comity/rows_withheld"),
+            "what is withheld": sum(row["rows"] for row in withheld) == metadata.get("comity/rows_withheld"),
         },
-        records=_ids(organization.name, said),
+        records=_ids(organization.name, metadata),
         runs={organization.name: run.id},
     )
 
@@ -219,25 +219,26 @@ def pool(stage: Stage) -> None:
         way = give_approval(stage, intent)
         run = worker.wait("make_pooled", "SUCCESS", "FAILURE", "CANCELED")
         require_made(run, "pooled")
-        said = run.made["pooled"]
+        metadata = run.made["pooled"]
         (approval,) = _approvals(stage, intent)
         record = stage.record(cast.institute, approval)
-        rows = stage.record(cast.institute, said["comity/record"])["body"]["content"]["rows"]
+        rows = stage.record(cast.institute, metadata["comity/record"])["body"]["content"]["rows"]
         story.say(
             f"{way}; the held run goes on by itself, under the same intent {intent[:16]}: pooled -> "
-            f"{said['comity/outcome']}, {rows} rows"
+            f"{metadata['comity/outcome']}, {rows} rows"
         )
         away = cast.officer.organization
         story.claim(
             "deferred_then_executed",
             {
                 "it waited": intent in waiting and before["standing"] == "deferred" and not before["permit"],
-                "the same intent": said["comity/intent"] == intent and intent in record["header"]["subject"],
+                "the same intent": metadata["comity/intent"] == intent
+                and intent in record["header"]["subject"],
                 "approved by another organization": record["member"] == away.member,
                 "by a key that is not the requester's": record["header"]["key"]
                 not in key_ids(cast.institute.place),
             },
-            records={"approval": approval, **_ids("pooled", said)},
+            records={"approval": approval, **_ids("pooled", metadata)},
             runs={"executed": run.id},
         )
         story.claim(
@@ -248,7 +249,7 @@ def pool(stage: Stage) -> None:
                 "the very run was released": (run.id, run.tags.get("comity/hold")) == (held.id, "released"),
                 "asked for by a sensor": run.tags.get("dagster/sensor_name") == "pooling",
             },
-            records={"approval": approval, **_ids("pooled", said)},
+            records={"approval": approval, **_ids("pooled", metadata)},
             runs={"released": run.id},
         )
 
@@ -298,33 +299,33 @@ def estimate(stage: Stage) -> None:
     ):
         run = stage.make("make_survival")
         require_made(run, "survival")
-        said = run.made["survival"]
-        stage.survival = said["comity/record"]
+        metadata = run.made["survival"]
+        stage.survival = metadata["comity/record"]
         table = pd.read_parquet(cast.institute.assets / "survival.parquet")
         stage.fits = fits_of_table(table)
         stage.direct = fit_directly(released_directly(stage.patients))
         difference = greatest_difference(stage.fits, stage.direct)
         story.say(
-            f"survival -> {said['comity/outcome']}: Kaplan-Meier by sex and a Cox model, {len(stage.fits)} estimates; "
-            f"a direct fit on the same rows differs by at most {difference:.1e}"
+            f"survival -> {metadata['comity/outcome']}: Kaplan-Meier by sex and a Cox model, "
+            f"{len(stage.fits)} estimates; a direct fit on the same rows differs by at most {difference:.1e}"
         )
         story.claim(
             "curves_equal",
             {"equal to 1e-9": difference <= EQUAL},
-            records=_ids("survival", said),
+            records=_ids("survival", metadata),
             runs={"survival": run.id},
         )
         logs = "".join(path.read_text() for path in cast.institute.logs.glob("node-*.log"))
         story.claim(
             "worked_without_home",
             {"the node names the worker": f'"worker": "{WORKER}"' in logs},
-            records=_ids("survival", said),
+            records=_ids("survival", metadata),
             runs={"survival": run.id},
         )
-        made = stage.record(cast.institute, stage.survival)
-        (source,) = made["body"]["inputs"]
+        actuation = stage.record(cast.institute, stage.survival)
+        (source,) = actuation["body"]["inputs"]
         before = stage.record(cast.institute, source)["header"]["governance"]["owners"]
-        after = made["header"]["governance"]["owners"]
+        after = actuation["header"]["governance"]["owners"]
         story.say(
             f"pooled has {len(before)} owners ({_named(stage, before)}), survival {len(after)} "
             f"({_named(stage, after)}): the clinics' signed transitions release survival, and nothing else"
@@ -352,14 +353,14 @@ def delegate(stage: Stage) -> None:
     ):
         inside = as_agent(stage, "make_events_by_ecog", "drafts/events_by_ecog")
         require_made(inside, "drafts/events_by_ecog")
-        said = inside.made["drafts/events_by_ecog"]
-        asked = stage.record(cast.institute, said["comity/intent"])["body"]
+        metadata = inside.made["drafts/events_by_ecog"]
+        asked = stage.record(cast.institute, metadata["comity/intent"])["body"]
         link = stage.record(cast.institute, asked["credential"])
         delegator = stage.record(cast.institute, link["header"]["authority"])["body"]["subject"]
         makes = [pattern for pattern in link["body"]["assets"] if not source_of(pattern)]
         story.say(
             f"{asked['requester']} asks for drafts/events_by_ecog, a count of deaths -> "
-            f"{said['comity/outcome']}; {delegator} delegated {', '.join(makes)} to it"
+            f"{metadata['comity/outcome']}; {delegator} delegated {', '.join(makes)} to it"
         )
         story.claim(
             "agent_admitted",
@@ -371,7 +372,7 @@ def delegate(stage: Stage) -> None:
             records={
                 "credential": asked["credential"],
                 "delegation": link["header"]["authority"],
-                **_ids("draft", said),
+                **_ids("draft", metadata),
             },
             runs={"admitted": inside.id},
         )

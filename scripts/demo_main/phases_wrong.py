@@ -55,27 +55,27 @@ def find_wrong(stage: Stage) -> None:
         wrong = hashlib.sha256(path.read_bytes()).hexdigest()
         south, institute = stage.node(cast.south).client(), stage.node(cast.institute).client()
         used = _newest(institute.lineage(f"{cast.institute.member}/{LAST}"))
-        said = stage.comity(
+        report = stage.comity(
             cast.south,
             *("verification", "publish", "released", "--failed", "--check", "follow_up_wrong"),
             *("--home", cast.south.home),
         )
         registry = cast.south.place / "registry" / "patients.csv"
         cast.south.account.file(registry, stage.registry_before)
-        made = _made_from(stage, used["actuation"], said["actuation"])
+        derived = _made_from(stage, used["actuation"], report["actuation"])
 
         def marked() -> bool:
-            rows = [_newest(institute.lineage(version)) for version in made]
+            rows = [_newest(institute.lineage(version)) for version in derived]
             return all(any(mark["kind"] == "observation" for mark in row["marks"]) for row in rows)
 
         until(marked, MEET_S, f"what was made from it to be marked by {cast.institute.title}")
-        row = _newest(south.lineage(said["actuation"]))
+        row = _newest(south.lineage(report["actuation"]))
         run = stage.worker(cast.south).run("follow")
         require_made(run, "follow_up")
-        read = [each["actuation"] for each in run.made["follow_up"]["comity/inputs"]]
+        read = [source["actuation"] for source in run.made["follow_up"]["comity/inputs"]]
         back = hashlib.sha256(path.read_bytes()).hexdigest()
         story.say(
-            f"{said['asset']}, generation 2: {row['state']} by its own node; the generation before counts again"
+            f"{report['asset']}, generation 2: {row['state']} by its own node; the generation before counts again"
         )
         story.say(
             f"the next program of {cast.south.title} that reads it restores the bytes: {wrong[:12]} became {back[:12]}"
@@ -84,29 +84,33 @@ def find_wrong(stage: Stage) -> None:
         story.claim(
             "rolled_back",
             {
-                "it counts": said["counts"],
+                "it counts": report["counts"],
                 "rolled back": row["state"] == "rolled_back",
                 "other bytes lie there": back != wrong,
                 "the one before is read": read == [stage.released_before],
             },
-            records={"version": said["actuation"], "verification": said["verification"], "stands": read[0]},
+            records={
+                "version": report["actuation"],
+                "verification": report["verification"],
+                "stands": read[0],
+            },
             runs={"read": run.id},
         )
         story.claim(
             "descendant_marked",
-            {"it was made from it": used["actuation"] in made, "it is marked": marked()},
-            records={"version": said["actuation"], "descendant": used["actuation"]},
+            {"it was made from it": used["actuation"] in derived, "it is marked": marked()},
+            records={"version": report["actuation"], "descendant": used["actuation"]},
         )
 
 
 def _made_from(stage: Stage, version: str, source: str) -> list[str]:
     """The versions of an asset of the institute that were made from a source, from `version` back."""
-    made: list[str] = []
+    derived: list[str] = []
     while version:
         body = stage.record(stage.cast.institute, version)["body"]
-        made += [version] if source in body["inputs"] else []
+        derived += [version] if source in body["inputs"] else []
         version = body.get("previous", "")
-    return made
+    return derived
 
 
 def _newest(lineage: Any) -> dict[str, Any]:

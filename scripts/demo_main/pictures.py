@@ -68,10 +68,10 @@ def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
 
 def _points(fits: Fits, sex: str) -> tuple[list[float], list[float]]:
     """The steps of one curve: times, and the share alive from then on."""
-    found = sorted(
+    points = sorted(
         (time, value) for (what, of, time), value in fits.items() if (what, of) == ("survival", sex)
     )
-    return [time for time, _ in found], [value for _, value in found]
+    return [time for time, _ in points], [value for _, value in points]
 
 
 def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> None:
@@ -82,7 +82,7 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
     """
     plt = _plot()
     places = _places(lineage)
-    texts = {made.id: _lines(made, names) for made in lineage.made}
+    texts = {version.id: _lines(version, names) for version in lineage.made}
     heights = {key: (len(lines) + 2.5) * _LINE for key, lines in texts.items()}
     tallest = max(heights.values())
     columns = 1 + max(column for column, _ in places.values())
@@ -101,11 +101,11 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
         key: (0.15 + column * step[0], -top - row * step[1] - tallest / 2)
         for key, (column, row) in places.items()
     }
-    for made in lineage.made:
-        for source in made.inputs:
-            _draw_arrow(axes, middles[source], middles[made.id])
-    for made in lineage.made:
-        _draw_card(axes, made, texts[made.id], names, middles[made.id], heights[made.id])
+    for actuation in lineage.made:
+        for source in actuation.inputs:
+            _draw_arrow(axes, middles[source], middles[actuation.id])
+    for actuation in lineage.made:
+        _draw_card(axes, actuation, texts[actuation.id], names, middles[actuation.id], heights[actuation.id])
     for index, line in enumerate(heading):
         axes.text(0.15, -(index + 1) * _LINE, line, fontsize=_TEXT, color=INK, va="center")
     for path in paths:
@@ -116,41 +116,41 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
 def _heading(lineage: Lineage) -> list[str]:
     """The text above the picture: what the picture shows, and what it is made from."""
     kinds = ", ".join(f"{kind.replace('_', ' ')} {count}" for kind, count in lineage.kinds.items())
-    made = "What was made from what, by whose votes. Green: all that was asked for; yellow: part of it."
+    legend = "What was made from what, by whose votes. Green: all that was asked for; yellow: part of it."
     from_what = f"From {lineage.records} records of the bundle: {kinds}."
-    return [made, *textwrap.wrap(from_what, _HEADING_CHARS)]
+    return [legend, *textwrap.wrap(from_what, _HEADING_CHARS)]
 
 
-def _lines(made: Made, names: Mapping[str, str]) -> list[str]:
+def _lines(version: Made, names: Mapping[str, str]) -> list[str]:
     """The text on the card of one actuation, in lines that fit."""
-    said = [f"{made.mode}: {made.rows} rows, {len(made.columns)} columns"]
-    said += list(made.obligations)
+    facts = [f"{version.mode}: {version.rows} rows, {len(version.columns)} columns"]
+    facts += list(version.obligations)
     for what, members in (
-        ("carried by votes of", made.voters),
-        ("approved by", made.approvals),
-        ("released by", made.transitions),
-        ("has a say over it:", made.owners),
+        ("carried by votes of", version.voters),
+        ("approved by", version.approvals),
+        ("released by", version.transitions),
+        ("has a say over it:", version.owners),
     ):
         if members:
             # Names are not broken in two.
             listed = ", ".join(names.get(m, m).replace(" ", "\N{NO-BREAK SPACE}") for m in members)
-            said.append(f"{what} {listed}")
-    return [line for each in said for line in textwrap.wrap(each, _LINE_CHARS, subsequent_indent="   ")]
+            facts.append(f"{what} {listed}")
+    return [line for fact in facts for line in textwrap.wrap(fact, _LINE_CHARS, subsequent_indent="   ")]
 
 
 def _places(lineage: Lineage) -> dict[str, tuple[int, float]]:
     """A column for each generation, and rows so that each card is at the middle height of its inputs."""
     columns: dict[str, int] = {}
-    for made in lineage.made:
-        columns[made.id] = 1 + max((columns[i] for i in made.inputs), default=-1)
+    for version in lineage.made:
+        columns[version.id] = 1 + max((columns[i] for i in version.inputs), default=-1)
     places: dict[str, tuple[int, float]] = {}
-    first = [made for made in lineage.made if columns[made.id] == 0]
-    for row, made in enumerate(first):
-        places[made.id] = (0, float(row))
-    for made in lineage.made:
-        if made.inputs:
-            rows = [places[i][1] for i in made.inputs]
-            places[made.id] = (columns[made.id], sum(rows) / len(rows))
+    first = [version for version in lineage.made if columns[version.id] == 0]
+    for row, version in enumerate(first):
+        places[version.id] = (0, float(row))
+    for version in lineage.made:
+        if version.inputs:
+            rows = [places[i][1] for i in version.inputs]
+            places[version.id] = (columns[version.id], sum(rows) / len(rows))
     return places
 
 
@@ -164,7 +164,7 @@ def _draw_arrow(axes: Any, source: tuple[float, float], target: tuple[float, flo
 
 def _draw_card(
     axes: Any,
-    made: Made,
+    version: Made,
     lines: list[str],
     names: Mapping[str, str],
     middle: tuple[float, float],
@@ -180,16 +180,16 @@ def _draw_card(
             _CARD_WIDTH,
             height,
             boxstyle="round,pad=0,rounding_size=0.06",
-            facecolor=MODE_COLOURS[made.mode],
+            facecolor=MODE_COLOURS[version.mode],
             edgecolor=INK,
             linewidth=1.0,
         )
     )
     x, right, top = corner[0] + 0.08, corner[0] + _CARD_WIDTH - 0.08, corner[1] + height
-    axes.text(x, top - 1.1 * _LINE, made.name, fontsize=_TEXT + 3, weight="bold", color=INK, va="center")
-    who = names.get(made.member, made.member)
+    axes.text(x, top - 1.1 * _LINE, version.name, fontsize=_TEXT + 3, weight="bold", color=INK, va="center")
+    who = names.get(version.member, version.member)
     axes.text(right, top - 1.1 * _LINE, who, fontsize=_TEXT, color=INK, va="center", ha="right")
     for index, line in enumerate(lines):
         axes.text(x, top - (2.5 + index) * _LINE, line, fontsize=_TEXT, color=INK, va="center")
-    below = f"actuation {made.id[:16]}"
+    below = f"actuation {version.id[:16]}"
     axes.text(x, corner[1] - 0.7 * _LINE, below, fontsize=_TEXT - 1, color="#777777", va="center")

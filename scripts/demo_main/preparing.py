@@ -120,14 +120,14 @@ def intrusions(cast: Cast) -> tuple[int, list[str]]:
 
     Returns the number of attempts, and the attempts that succeeded.
     """
-    tried, found = 0, []
+    tried, breaches = 0, []
     for one in cast.organizations:
         for other in cast.organizations:
             if one is other:
                 continue
             tried += 2
             if may_read(one.account, other.place):
-                found.append(f"{one.title} reads the home of {other.title}")
+                breaches.append(f"{one.title} reads the home of {other.title}")
             if may_write(one.account, cast.exchange / other.member):
-                found.append(f"{one.title} writes into the exchange of {other.title}")
-    return tried, found
+                breaches.append(f"{one.title} writes into the exchange of {other.title}")
+    return tried, breaches

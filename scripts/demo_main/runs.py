@@ -56,11 +56,11 @@ class Run:
 
     def failure(self) -> Mapping[str, Any]:
         """The metadata of the step that failed. Empty if none did."""
-        return next((each["metadata"] for each in self.failed.values()), {})
+        return next((step["metadata"] for step in self.failed.values()), {})
 
     def description(self) -> str:
         """Why a step failed, in Dagster's words."""
-        return next((str(each["description"]) for each in self.failed.values()), "")
+        return next((str(step["description"]) for step in self.failed.values()), "")
 
     def codes(self, key: str) -> list[str]:
         """The codes of the causes (`comity/causes`) or needs (`comity/needs`) of the failure."""

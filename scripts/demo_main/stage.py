@@ -114,32 +114,32 @@ class Stage:
 
     def withheld(self, organization: Organization) -> list[dict[str, Any]]:
         """The data that obligations withheld, as the organization's own node lists it."""
-        found: list[dict[str, Any]] = self.comity(organization, "withheld", "--home", organization.home)[
+        versions: list[dict[str, Any]] = self.comity(organization, "withheld", "--home", organization.home)[
             "withheld"
         ]
-        return found
+        return versions
 
     def requester(self, organization: Organization, run: Run) -> str:
         """The id of the subject that requested a run's results, from the intents that the run names."""
-        named = {said["comity/intent"] for said in run.made.values()}
+        named = {metadata["comity/intent"] for metadata in run.made.values()}
         in_any = self.node(organization).client().within("")
         (who,) = {in_any.record(intent)["body"]["requester"] for intent in named}
         return str(who)
 
     def record(self, organization: Organization, record: str) -> dict[str, Any]:
         """A record, decoded, as an organization's node holds it."""
-        found: dict[str, Any] = self.node(organization).client().record(record)
-        return found
+        view: dict[str, Any] = self.node(organization).client().record(record)
+        return view
 
     def intent(self, intent: str) -> dict[str, Any]:
         """The standing of an intent of the institute, as its node reports it."""
-        found: dict[str, Any] = self.node(self.cast.institute).client().intent(intent)
-        return found
+        view: dict[str, Any] = self.node(self.cast.institute).client().intent(intent)
+        return view
 
     def decision(self, organization: Organization, decision: str) -> dict[str, Any]:
         """A permit or refusal with its votes, as an organization's node holds it."""
-        found: dict[str, Any] = self.node(organization).client().decision(decision)
-        return found
+        view: dict[str, Any] = self.node(organization).client().decision(decision)
+        return view
 
     def look_at_decisions(self) -> None:
         """Remember every decision that the running nodes hold."""

@@ -61,7 +61,9 @@ def found(clinic: Organization, institute: Organization) -> None:
 def start_nodes(clinic: Organization, institute: Organization) -> None:
     """Start both nodes, and give authority to both Dagster projects and to an officer of the clinic."""
     # A node ends with this program, however this program ends.
-    nodes = [each.start("comity node start --json --until-eof", speaks=True) for each in (clinic, institute)]
+    nodes = [
+        member.start("comity node start --json --until-eof", speaks=True) for member in (clinic, institute)
+    ]
     clinic.run("comity key new officer.pem")
     for node in nodes:
         require_ready(node)

@@ -118,7 +118,7 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
     except (ComityError, OSError, subprocess.SubprocessError) as exc:
         print(
             f"\nThe demo has failed: {exc}",
-            *(each.tail() for each in RUNNING if each.process.poll()),
+            *(program.tail() for program in RUNNING if program.process.poll()),
             file=sys.stderr,
         )
         return 1

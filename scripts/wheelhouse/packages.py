@@ -39,7 +39,7 @@ NOT_CHECKED: Final = 75
 def brought(installed: Iterable[Distribution]) -> dict[str, set[str]]:
     """Comity and all that it needs, directly or not, by canonical name. Each has the names of what it needs itself."""
     # The first of two equal names is the one that Python imports.
-    by_name = {canonicalize_name(each.name): each for each in reversed(list(installed))}
+    by_name = {canonicalize_name(package.name): package for package in reversed(list(installed))}
     needs: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
     ahead = [(ROOT, extra) for extra in ("", *EXTRAS)]
@@ -85,12 +85,14 @@ def bill() -> dict[str, Any]:
         {"name": "comity:python", "value": platform.python_version()},
         {"name": "comity:platform", "value": f"{platform.system()} {platform.machine()}"},
     ]
-    components = {canonicalize_name(each["name"]): each for each in document["components"]} | {ROOT: main}
+    components = {canonicalize_name(component["name"]): component for component in document["components"]} | {
+        ROOT: main
+    }
     document["components"] = [components[name] for name in sorted(needs) if name != ROOT]
     document["dependencies"] = [
         {
             "ref": components[name]["bom-ref"],
-            "dependsOn": sorted(components[each]["bom-ref"] for each in needs[name] - {name}),
+            "dependsOn": sorted(components[needed]["bom-ref"] for needed in needs[name] - {name}),
         }
         for name in sorted(needs)
     ]
@@ -99,20 +101,20 @@ def bill() -> dict[str, Any]:
 
 def licence_problems(components: Iterable[Mapping[str, Any]], rules: Mapping[str, Any]) -> list[str]:
     """The packages that licences.toml does not accept. It has to have every licence that a package names."""
-    found: list[str] = []
+    problems: list[str] = []
     for component in components:
-        said: set[str] = set()
+        licences: set[str] = set()
         for entry in component.get("licenses", ()):
             if "expression" in entry:
-                said |= set(re.split(r" AND | OR |[()]", entry["expression"])) - {""}
+                licences |= set(re.split(r" AND | OR |[()]", entry["expression"])) - {""}
             else:
-                said.add(entry["license"].get("id") or entry["license"]["name"])
+                licences.add(entry["license"].get("id") or entry["license"]["name"])
         read = rules["packages"].get(canonicalize_name(component["name"]))
-        accepted = said == set(read["says"]) if read else said and said <= set(rules["allowed"])
+        accepted = licences == set(read["says"]) if read else licences and licences <= set(rules["allowed"])
         if not accepted:
-            names = ", ".join(sorted(said)) or "names no licence"
-            found.append(f"{component['name']} {component['version']}: {names}")
-    return found
+            names = ", ".join(sorted(licences)) or "names no licence"
+            problems.append(f"{component['name']} {component['version']}: {names}")
+    return problems
 
 
 def audit(service: str, packages: Iterable[str], *options: str) -> subprocess.CompletedProcess[str]:
@@ -167,9 +169,9 @@ def main() -> int:
     document = bill()
     if options.what == "licences":
         rules = tomllib.loads((HERE / "licences.toml").read_text("utf-8"))
-        found = licence_problems(document["components"], rules)
-        print("\n".join(["licences.toml does not accept:", *found] if found else ["all accepted"]))
-        return bool(found)
+        problems = licence_problems(document["components"], rules)
+        print("\n".join(["licences.toml does not accept:", *problems] if problems else ["all accepted"]))
+        return bool(problems)
     options.output.parent.mkdir(parents=True, exist_ok=True)
     text = json.dumps(document, indent=2, sort_keys=True, ensure_ascii=False)
     options.output.write_text(text + "\n", "utf-8")

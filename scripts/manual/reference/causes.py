@@ -119,13 +119,13 @@ def _explained(code: str) -> Iterator[str]:
     page, *others = pages()[code]
     yield f"### `{code}`\n"
     yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
-    if shown := example_of(page) or tuple(SHOWN[each] for each in SHOWN if each == code):
+    if shown := example_of(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
         yield _block("text", shown)
     yield _filled(f"**Fixed by:** {page.who}. {page.how}")
     if page.commands:
         yield _block("sh", page.commands)
     if page.related:
-        yield _filled("Related: " + ", ".join(f"[`{each}`](#{each})" for each in page.related) + ".")
+        yield _filled("Related: " + ", ".join(f"[`{other}`](#{other})" for other in page.related) + ".")
     yield from (_short(other, several=True) for other in others)
 
 

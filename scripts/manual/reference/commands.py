@@ -55,8 +55,8 @@ def page() -> str:
         parts.append(f"## {title}")
         for name in group:
             parts += _section(f"comity {name}", root.commands[name], "###")
-    common = [_row(each) for each in root.commands["waiting"].params if _is_common(each)]
-    statuses = [(str(status), *said) for status, said in MEANINGS.items()]
+    common = [_row(param) for param in root.commands["waiting"].params if _is_common(param)]
+    statuses = [(str(status), *meaning) for status, meaning in MEANINGS.items()]
     parts += ["## Common options", table(_HEADER, common)]
     parts += ["## Exit status", table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
     parts += ["## Environment variables", table(("Variable", "Meaning"), sorted(_variables()))]
@@ -72,11 +72,11 @@ def _section(name: str, command: Any, level: str) -> Iterator[str]:
         for word, subcommand in command.commands.items():
             yield from _section(f"{name} {word}", subcommand, f"{level}#")
         return
-    usage = [_usage(each) for each in command.params if each.required or _is_argument(each)]
+    usage = [_usage(param) for param in command.params if param.required or _is_argument(param)]
     yield f"```text\n{' '.join([name, '[OPTIONS]', *usage])}\n```"
-    if rows := [_row(each) for each in command.params if not _is_common(each)]:
+    if rows := [_row(param) for param in command.params if not _is_common(param)]:
         yield table(_HEADER, rows)
-    common = ", ".join(f"`{each.opts[0]}`" for each in command.params if _is_common(each))
+    common = ", ".join(f"`{param.opts[0]}`" for param in command.params if _is_common(param))
     yield f"[Common options](#common-options): {common}."
     yield "Examples:"
     _, *examples, statuses = command.epilog.split("\n\n")
@@ -118,15 +118,15 @@ def _plain(value: object) -> str:
 
 
 def _row(parameter: Any) -> tuple[str, str]:
-    said = [_coded(parameter.help), _range(parameter)]
+    sentences = [_coded(parameter.help), _range(parameter)]
     if choices := parameter.type_descriptor.choices:
-        said.append(f"One of {', '.join(f'`{each}`' for each in choices)}.")
+        sentences.append(f"One of {', '.join(f'`{choice}`' for choice in choices)}.")
     if parameter.required:
-        said.append("Required.")
+        sentences.append("Required.")
     elif (default := parameter.default) and not parameter.is_flag:
         values = default if parameter.multiple else [default]
-        said.append(f"Default: {', '.join(f'`{_plain(each)}`' for each in values)}.")
-    return f"`{_usage(parameter)}`", " ".join(filter(None, said))
+        sentences.append(f"Default: {', '.join(f'`{_plain(value)}`' for value in values)}.")
+    return f"`{_usage(parameter)}`", " ".join(filter(None, sentences))
 
 
 def _unmarked(text: str) -> str:

@@ -36,7 +36,7 @@ def page() -> str:
 
 def _rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tuple[str, str, str]]:
     """Raises: KeyError: no docstring describes a key."""
-    docstrings = "\n".join(inspect.getdoc(each) or "" for each in (struct, *others))
+    docstrings = "\n".join(inspect.getdoc(form) or "" for form in (struct, *others))
     meanings = dict(_ATTRIBUTE.findall(docstrings))
     for field in msgspec.structs.fields(struct):
         if field.name not in COMMAND_LINE:

@@ -69,15 +69,15 @@ def page() -> str:
 
 
 def _introduction(command: str, schema: Any) -> str:
-    said = [prose(schema["description"])]
+    sentences = [prose(schema["description"])]
     if command in LISTS:
-        said.append(f"The command prints a list of these, {LISTS[command]}.")
+        sentences.append(f"The command prints a list of these, {LISTS[command]}.")
     if command in FIELDS_OF:
-        said.append(f"It has the fields of `comity {FIELDS_OF[command]}`, and those below.")
+        sentences.append(f"It has the fields of `comity {FIELDS_OF[command]}`, and those below.")
     if command in BESIDE:
         case, form = BESIDE[command]
-        said.append(f"{case}, the answer has the type {_link(form)}.")
-    return "\n".join(said)
+        sentences.append(f"{case}, the answer has the type {_link(form)}.")
+    return "\n".join(sentences)
 
 
 def _fields(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:

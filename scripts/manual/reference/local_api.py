@@ -39,4 +39,6 @@ def page() -> str:
 
 
 def _query(operation: dict[str, Any]) -> str:
-    return ", ".join(f"`{each['name']}`" for each in operation.get("parameters", ()) if each["in"] == "query")
+    return ", ".join(
+        f"`{param['name']}`" for param in operation.get("parameters", ()) if param["in"] == "query"
+    )

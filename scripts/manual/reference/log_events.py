@@ -22,12 +22,12 @@ def page() -> str:
     for heading, events in EVENTS.items():
         rows = (
             (
-                f"`{each.name}`",
-                each.level,
-                ", ".join(f"`{name}`" for name in each.fields.split()),
-                each.meaning,
+                f"`{event.name}`",
+                event.level,
+                ", ".join(f"`{name}`" for name in event.fields.split()),
+                event.meaning,
             )
-            for each in events
+            for event in events
         )
         parts += [f"## {heading}", table(("event", "level", "fields", "meaning"), rows)]
     return "\n\n".join([*parts, "## Limits", table(("limit", "value"), _limits())])

@@ -26,13 +26,13 @@ def page() -> str:
     for heading, metrics in GROUPS.items():
         rows = (
             (
-                f"`{each.name}`",
-                types[each.name.removesuffix("_total")],
-                "; ".join(f"`{label}`: {values}" for label, values in each.labels.items()),
-                each.meaning,
-                each.trouble,
+                f"`{metric.name}`",
+                types[metric.name.removesuffix("_total")],
+                "; ".join(f"`{label}`: {values}" for label, values in metric.labels.items()),
+                metric.meaning,
+                metric.trouble,
             )
-            for each in metrics
+            for metric in metrics
         )
         parts += [f"## {heading}", table(("metric", "type", "labels", "meaning", "sign of trouble"), rows)]
     process = ", ".join(f"`{name}`" for name in PROCESS_METRICS)

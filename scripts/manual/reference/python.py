@@ -65,15 +65,15 @@ def page() -> str:
     shown: dict[int, str] = {}
     for module, names in _MODULES.items():
         parts += [f"## Module `{module}`", *_module(module, names, shown)]
-    keys = table(("key", "meaning"), [(f"`{key}`", said) for key, said in sorted(_keys())])
+    keys = table(("key", "meaning"), [(f"`{key}`", meaning) for key, meaning in sorted(_keys())])
     return "\n\n".join([*parts, *_client(), "## Metadata and tags in Dagster", keys])
 
 
 def _module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[str]:
     """A section for each function and class: functions first, errors last. `shown` has the titles so far."""
     module = importlib.import_module(name)
-    values = {each: getattr(module, each) for each in names or module.__all__}
-    called = [each for each, value in values.items() if callable(value)]
+    values = {export: getattr(module, export) for export in names or module.__all__}
+    called = [export for export, value in values.items() if callable(value)]
     for symbol in sorted(
         called, key=lambda symbol: (symbol[0].isupper(), _error_depth(values[symbol]), symbol)
     ):
@@ -86,7 +86,7 @@ def _module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[
             yield from _class(title, value)
         else:
             yield from _function(title, value)
-    if constants := [f"`{each}`" for each in values if each not in called]:
+    if constants := [f"`{export}`" for export in values if export not in called]:
         yield from ("### Constants", ", ".join(constants))
 
 
@@ -108,16 +108,20 @@ def _class(title: str, kind: Any) -> Iterator[str]:
         yield _code(_signature(title, kind, _SIGNATURE_CHARS))
     yield from _docstring(kind.__doc__)
     for base in filter(dataclasses.is_dataclass, kind.__bases__):
-        yield from (_section(found) for found in _SECTION.finditer(inspect.cleandoc(base.__doc__ or "")))
+        yield from (_section(match) for match in _SECTION.finditer(inspect.cleandoc(base.__doc__ or "")))
     if options:
         rows = [
-            (f"`{name}`", "required" if each.is_required() else f"`{_value(each.default)}`", each.description)
-            for name, each in options.items()
+            (
+                f"`{name}`",
+                "required" if option.is_required() else f"`{_value(option.default)}`",
+                option.description,
+            )
+            for name, option in options.items()
         ]
         yield table(("option", "default", "meaning"), sorted(rows, key=lambda row: row[1] != "required"))
     if kind.__name__ in _MEMBERS:
         members = _members(kind, _MEMBERS[kind.__name__])
-        properties = [(f"`{name}`", each.__doc__ or "") for name, each in members if not callable(each)]
+        properties = [(f"`{name}`", member.__doc__ or "") for name, member in members if not callable(member)]
         if properties:
             yield table(("property", "meaning"), properties)
         for name, attribute in members:
@@ -138,17 +142,17 @@ def _client() -> Iterator[str]:
     yield "`comity.node.client.NodeClient` calls the [local API](local-api.md)."
     yield from ("### `NodeClient`", *_class("NodeClient", client))
     rows = [
-        (f"`{_signature(name, each) if callable(each) else name}`", _summary(each))
-        for name, each in _members(client)
+        (f"`{_signature(name, member) if callable(member) else name}`", _summary(member))
+        for name, member in _members(client)
     ]
     yield table(("method", "meaning"), rows)
-    errors = {name: each for name, each in values.items() if _error_depth(each)}
-    rows = [(f"`{name}`", _summary(each)) for name, each in errors.items()]
+    errors = {name: value for name, value in values.items() if _error_depth(value)}
+    rows = [(f"`{name}`", _summary(error)) for name, error in errors.items()]
     yield from ("### Errors of the client", table(("error", "meaning"), rows))
-    forms = {name: each for name, each in values.items() if dataclasses.is_dataclass(each)}
+    forms = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
     fields = [
-        (f"`{name}`", _summary(each), ", ".join(f"`{field.name}`" for field in dataclasses.fields(each)))
-        for name, each in forms.items()
+        (f"`{name}`", _summary(form), ", ".join(f"`{field.name}`" for field in dataclasses.fields(form)))
+        for name, form in forms.items()
     ]
     yield from ("### Requests and answers", table(("class", "meaning", "fields"), fields))
     yield from ("### Other names", ", ".join(f"`{name}`" for name in values if name not in errors | forms))
@@ -216,7 +220,7 @@ def _paragraphs(text: str) -> Iterator[str]:
 
 def _section(match: re.Match[str]) -> str:
     entries = re.split(r"\n(?=\S)", textwrap.dedent(match[2]).strip())
-    rows = [(f"`{name}`", said) for name, _, said in (entry.partition(": ") for entry in entries)]
+    rows = [(f"`{name}`", meaning) for name, _, meaning in (entry.partition(": ") for entry in entries)]
     return table(_HEADERS[match[1]], rows)
 
 
@@ -233,9 +237,9 @@ def _keys() -> Iterator[tuple[str, str]]:
         source = path.read_text(encoding="utf-8")
         body = ast.parse(source).body if '"comity/' in source else []
         for statement, below in pairwise([*body, ast.Pass()]):
-            found = re.fullmatch(r"[A-Z]\w*: Final = '(comity/\w+)'", ast.unparse(statement))
-            if found is None:
+            match = re.fullmatch(r"[A-Z]\w*: Final = '(comity/\w+)'", ast.unparse(statement))
+            if match is None:
                 continue
             if not isinstance(below, ast.Expr) or not isinstance(below.value, ast.Constant):
-                raise TypeError(f"{path}: say what {found[1]} means, in a docstring below its constant")
-            yield found[1], str(below.value.value)
+                raise TypeError(f"{path}: say what {match[1]} means, in a docstring below its constant")
+            yield match[1], str(below.value.value)

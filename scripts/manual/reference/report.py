@@ -20,7 +20,7 @@ for laws. [Audit](../audit.md) tells how to write and verify a report."""
 def page() -> str:
     """Return the page."""
     words = _field_words()
-    laws = [(f"`{name}`", each.title, each.applies) for name, each in templates().items()]
+    laws = [(f"`{name}`", law.title, law.applies) for name, law in templates().items()]
     parts = (
         HEAD,
         "## Rows",
@@ -28,7 +28,7 @@ def page() -> str:
         "## Columns",
         table(("column", "meaning"), [(f"`{name}`", words[name]) for name in Row.__struct_fields__]),
         "## Outcomes",
-        table(("`outcome`", "meaning"), [(f"`{name}`", said) for name, said in OUTCOMES.items()]),
+        table(("`outcome`", "meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]),
         "## Templates",
         table(("`--template`", "source", "limits of the source"), laws),
     )
@@ -38,11 +38,11 @@ def page() -> str:
 def _field_words() -> dict[str, str]:
     """Return the words that stand below each field of a row in the source."""
     (form,) = ast.parse(inspect.getsource(Row)).body
-    found: dict[str, str] = {}
+    meanings: dict[str, str] = {}
     for stated, after in pairwise(ast.iter_child_nodes(form)):
         match stated, after:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                found[name] = text
+                meanings[name] = text
             case _:
                 pass
-    return found
+    return meanings

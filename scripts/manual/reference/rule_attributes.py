@@ -60,10 +60,10 @@ def page() -> str:
         "## Actions",
         table(
             ("action", "resource", "meaning"),
-            ((f'`Action::"{a}"`', f"`{on}`", said) for said, a, on in actions),
+            ((f'`Action::"{a}"`', f"`{on}`", meaning) for meaning, a, on in actions),
         ),
         "## Entities",
-        table(("entity", "meaning"), ((f"`{name}`", said) for said, name in entities)),
+        table(("entity", "meaning"), ((f"`{name}`", meaning) for meaning, name in entities)),
         "## Attributes",
         table(("attribute", "belongs to", "type", "meaning"), _attributes(schema)),
         "## Annotations",
@@ -91,13 +91,13 @@ def page() -> str:
 def _attributes(schema: str) -> Iterator[tuple[str, ...]]:
     for kind, body in re.findall(r"^(?:entity|type) (\w+)[^;{]*\{(.*?)^\}", schema, re.MULTILINE | re.DOTALL):
         for line in body.strip().splitlines():
-            declared, said = line.split("// ")
+            declared, meaning = line.split("// ")
             name, of_type = declared.strip(" ,").split(": ")
             yield (
                 f"`{_OWNERS[kind]}.{name}`",
                 "the step" if kind == "Facts" else f"`{kind}`",
                 f"`{of_type}`",
-                said,
+                meaning,
             )
 
 
@@ -112,8 +112,8 @@ def _annotation(name: str) -> tuple[str, str]:
 
 
 def _need(code: str) -> tuple[str, ...]:
-    found = page_for(code, "need")
-    parameters = ", ".join(f"{name}=..." for name in (found.example if found is not None else ()))
+    explanation = page_for(code, "need")
+    parameters = ", ".join(f"{name}=..." for name in (explanation.example if explanation is not None else ()))
     return (
         f"`{code}({parameters})`" if parameters else f"`{code}`",
         f"`context.{LIFTED_BY[code]}`",
@@ -122,10 +122,10 @@ def _need(code: str) -> tuple[str, ...]:
 
 
 def _meaning(code: str, family: Family) -> str:
-    found = page_for(code, family)
-    if found is None:
+    explanation = page_for(code, family)
+    if explanation is None:
         raise LookupError(f"the catalogue of causes lacks the {family} {code}")
-    return found.meaning
+    return explanation.meaning
 
 
 def _with_code(example: str) -> str:
@@ -137,7 +137,7 @@ def _keys(form: type[msgspec.Struct]) -> str:
     title, attributes = inspect.cleandoc(form.__doc__ or "").split("\n\nAttributes:\n")
     described = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", attributes, re.MULTILINE))
     rows = (
-        (f"`{each.name}`", "yes" if each.required else "no", described[each.name])
-        for each in msgspec.structs.fields(form)
+        (f"`{field.name}`", "yes" if field.required else "no", described[field.name])
+        for field in msgspec.structs.fields(form)
     )
     return f"### {title.removesuffix('.')}\n\n{table(('key', 'required', 'meaning'), rows)}"

@@ -56,7 +56,7 @@ def follow_up(released: pd.DataFrame) -> pd.DataFrame:
 
 
 def _numbers(variable: str) -> list[int]:
-    return [int(each) for each in os.environ.get(variable, "").split()]
+    return [int(word) for word in os.environ.get(variable, "").split()]
 
 
 @dg.asset(io_manager_key="registry", metadata={"comity/subject": "patient_id"})
@@ -69,7 +69,7 @@ def withdrawals() -> pd.DataFrame:
 def referrals() -> pd.DataFrame:
     """Made-up patients, some of whom the other clinic has seen, too. The permit replaces their values."""
     numbers = _numbers("DEMO_REFERRED")
-    return pd.DataFrame({"patient_id": numbers, "born": [f"{each - 2750}-03-12" for each in numbers]})
+    return pd.DataFrame({"patient_id": numbers, "born": [f"{number - 2750}-03-12" for number in numbers]})
 
 
 ASSETS = (patients, released, follow_up, withdrawals, referrals)
