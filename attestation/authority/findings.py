@@ -47,17 +47,17 @@ def defer(code: str, *needs: Need, **parameters: Parameter) -> Finding:
 class Findings:
     """Collects the findings of one class of items."""
 
-    found: list[Finding] = field(default_factory=list[Finding])
+    collected: list[Finding] = field(default_factory=list[Finding])
 
     def add(self, *findings: Finding | None) -> None:
-        self.found.extend(finding for finding in findings if finding is not None)
+        self.collected.extend(finding for finding in findings if finding is not None)
 
     def extend(self, findings: Iterable[Finding]) -> None:
-        self.found.extend(findings)
+        self.collected.extend(findings)
 
     def outcome(self, full: Extent) -> Outcome:
         """The meet of all findings with *execute*."""
-        mode = min((f.mode for f in self.found), key=lambda m: m.rank, default=Mode.EXECUTE)
-        needs = union(*(finding.needs for finding in self.found))
-        causes = union(tuple(finding.cause for finding in self.found))
+        mode = min((f.mode for f in self.collected), key=lambda m: m.rank, default=Mode.EXECUTE)
+        needs = union(*(finding.needs for finding in self.collected))
+        causes = union(tuple(finding.cause for finding in self.collected))
         return normal(Outcome(mode=mode, extent=full, needs=needs, causes=causes), full)

@@ -251,7 +251,7 @@ def _case_facts(case: Case, adverse: AdverseEffects) -> _CaseFacts:
         adverse=adverse,
         relied=relied,
         certificates=Certificates(relied),
-        findings=tuple(findings.found),
+        findings=tuple(findings.collected),
         chain=valid_chain,
         ticketed=ticketed,
         appraisal=appraisal,

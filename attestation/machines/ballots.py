@@ -96,7 +96,7 @@ class Ballots:
             return
         if not self.epoch.counts(record):
             return
-        choice, before = Choice(body.ballot, body.epoch), self.said(record.member)
+        choice, before = Choice(body.ballot, body.epoch), self.stated_by(record.member)
         lock = before.lock
         if isinstance(body, Commit):
             commits = self._commits.setdefault(choice, {})
@@ -138,7 +138,7 @@ class Ballots:
         It does so for each ballot since a quorum last took part, because the others may be away. Every third of
         the earlier ballots counts, too, because messages may take longer than a ballot.
         """
-        lasts = sorted((self.said(voter).last for voter in self._members), reverse=True)
+        lasts = sorted((self.stated_by(voter).last for voter in self._members), reverse=True)
         opened = self._opened.get(member, [])
         answered = bisect_left(opened, Choice(lasts[self.epoch.quorum - 1] + 1, b""))
         return len(opened) - answered + answered // 3
@@ -148,7 +148,7 @@ class Ballots:
         last = max((statements.last for statements in self._statements.values()), default=-1)
         return any(choice.ballot >= last and choice.epoch in epochs for choice in self.prepared)
 
-    def said(self, member: str) -> BallotStatements:
+    def stated_by(self, member: str) -> BallotStatements:
         return self._statements.get(member, BallotStatements())
 
     def commits(self, epoch: bytes) -> tuple[SignedRecord, ...]:

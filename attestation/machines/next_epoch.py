@@ -185,7 +185,7 @@ class EpochDrafts:
         voice = self._ballot_signer()
         if voice is None:
             return None
-        stated, prepared = ballots.said(self._author.member), ballots.prepared
+        stated, prepared = ballots.stated_by(self._author.member), ballots.prepared
         ours = [
             choice for choice in prepared if choice.epoch in ready and may_commit(stated, choice, prepared)
         ]
@@ -243,7 +243,7 @@ class EpochDrafts:
 
         If the clock was ahead, it has taken part in a ballot that is still to come. It says nothing in those before.
         """
-        last = self._holdings.ballots.said(self._author.member).last
+        last = self._holdings.ballots.stated_by(self._author.member).last
         # Members take part up to one ballot after the current one.
         early = last - 1 - self._current_ballot(now)
         return self._holdings.epoch.body.started + (last - 1) * BALLOT_S if early > 0 else None
@@ -258,7 +258,7 @@ class EpochDrafts:
         others may be no quorum. So all go on after the ballot that a quorum has not passed yet.
         """
         ballots, by_clock = self._holdings.ballots, self._clock_ballot(now)
-        lasts = sorted(ballots.said(member).last for member in ballots.epoch.members)
+        lasts = sorted(ballots.stated_by(member).last for member in ballots.epoch.members)
         reached = lasts[ballots.epoch.quorum - 1]
         return by_clock if reached <= by_clock + 1 else reached + 1 + by_clock % len(lasts)
 

@@ -203,7 +203,7 @@ class Voter:
         epoch = governance.epoch
         if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
             return Decline(ask.id, "epoch_other", f"this node is in epoch {epoch.number}")
-        has_committed_next_epoch = self._holdings.ballots.said(self._author.member).lock is not None
+        has_committed_next_epoch = self._holdings.ballots.stated_by(self._author.member).lock is not None
         if has_committed_next_epoch:
             # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
             return Decline(

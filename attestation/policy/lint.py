@@ -63,7 +63,7 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
     problems = list(examined.problems)
     known = _Assumptions(names or PolicyNames())
     for written in examined.written:
-        problems.extend(_Doubts(written, examined.positions, known).found())
+        problems.extend(_Doubts(written, examined.positions, known).problems())
     if not examined.problems:
         problems.extend(_unpermitted(examined.written))
         problems.extend(_columns_optional(examined, known))
@@ -212,7 +212,7 @@ class _Doubts:
         self._places = ExpressionTokens(written)
         self._problems: list[LintProblem] = []
 
-    def found(self) -> list[LintProblem]:
+    def problems(self) -> list[LintProblem]:
         self._check_annotations()
         self._check_refusal()
         for word in self._scope_words():

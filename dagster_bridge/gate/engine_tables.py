@@ -231,7 +231,7 @@ class EngineTables:
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             engine = target.engine
             with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
-                name = engine.found(target.name)
+                name = engine.find_table(target.name)
                 if name is None:
                     return
                 # A view may show the version before, as that of Comity's IO manager does.

@@ -50,14 +50,14 @@ class Decision:
     Attributes:
         slots: for a narrowed run, what may be made: assets by name with their partitions.
         waiting: for a narrowed run, the slots that nobody refuses but that lack something, and all that reads them.
-        said: the node's answer about each unit.
+        steps: the node's answer about each unit.
         causes: reasons against the run as a whole, if no unit states them.
         held_already: a held run that waits for the same, if this run is not to be held beside it.
         facts: the facts of the run, if the node was asked about them.
     """
 
     word: RunAction
-    said: tuple[StepDecision, ...] = ()
+    steps: tuple[StepDecision, ...] = ()
     slots: frozenset[Slot] = frozenset()
     waiting: frozenset[Slot] = frozenset()
     causes: tuple[TermForm, ...] = ()
@@ -67,7 +67,7 @@ class Decision:
     @property
     def outcome(self) -> str:
         """The outcome in the words of a vote."""
-        outcomes = {step.answer.outcome for step in self.said if not step.foreseen}
+        outcomes = {step.answer.outcome for step in self.steps if not step.foreseen}
         if self.word == "proceed" and "restrict" in outcomes:
             return "restrict"
         return {"proceed": "execute", "narrow": "restrict", "hold": "defer", "refuse": "refuse"}[self.word]
@@ -75,12 +75,12 @@ class Decision:
     def terms(self) -> list[TermForm]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
         deciding = _DECIDING[self.word]
-        steps = sorted(self.said, key=lambda reply: reply.answer.outcome not in deciding)
+        steps = sorted(self.steps, key=lambda reply: reply.answer.outcome not in deciding)
         return _each_once((*self.causes, *(cause for step in steps for cause in step.answer.causes)))
 
     def needs(self) -> list[TermForm]:
         return _each_once(
-            need for step in self.said if step.answer.outcome in UNDECIDED for need in step.answer.needs
+            need for step in self.steps if step.answer.outcome in UNDECIDED for need in step.answer.needs
         )
 
 

@@ -367,7 +367,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if REASON_TAG in run.tags or OUTCOME in run.tags:
             # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
             tags |= decided_tags(decision) | {REASON_TAG: PERMITTED}
-        if decision.said:
+        if decision.steps:
             tags |= decided_tags(decision)
             self._tell(run, decision)
         self._instance.add_run_tags(run.run_id, tags)
@@ -420,7 +420,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._instance.report_run_canceled(run, message)
 
     def _refuse(self, run: dg.DagsterRun, decision: Decision) -> None:
-        if not any(step.intent for step in decision.said):
+        if not any(step.intent for step in decision.steps):
             # `comity why` knows the causes only from here.
             assets = decision.facts.made if decision.facts is not None else ()
             codes = [term.code for term in decision.terms()]

@@ -79,7 +79,7 @@ def hold_tags(decision: Decision, since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
     needs = [*_declined(decision), *(term.in_words() for term in decision.needs())]
     causes = decision.terms()
-    intents = sorted({step.intent for step in decision.said if _waits(step)})
+    intents = sorted({step.intent for step in decision.steps if _waits(step)})
     return {
         HOLD_TAG: HELD,
         HELD_SINCE_TAG: time_text(since),
@@ -94,7 +94,7 @@ def _declined(decision: Decision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     sentences = [
         f"{cause.in_words()} (change the request, or withdraw it: comity intent withdraw {step.intent})"
-        for step in decision.said
+        for step in decision.steps
         if isinstance(step.answer, StepAnswer) and _waits(step)
         for cause in step.answer.declined
     ]
@@ -152,11 +152,11 @@ def table_of(decision: Decision) -> Metadata:
         OUTCOME: dg.MetadataValue.text(decision.outcome),
         CAUSES: dg.MetadataValue.json(term_values(decision.terms())),
         NEEDS: dg.MetadataValue.json(term_values(decision.needs())),
-        INTENT: dg.MetadataValue.json({step.unit: step.intent for step in decision.said if step.intent}),
+        INTENT: dg.MetadataValue.json({step.unit: step.intent for step in decision.steps if step.intent}),
     }
     for key, columns, rows in (
-        (VOTES, ("step", "member", "vote"), list(_votes(decision.said))),
-        ("comity/ways", ("step", "way", "taken", "foreseen", "because"), list(_ways(decision.said))),
+        (VOTES, ("step", "member", "vote"), list(_votes(decision.steps))),
+        ("comity/ways", ("step", "way", "taken", "foreseen", "because"), list(_ways(decision.steps))),
         ("comity/table", ("step", "outcome", "code", "rule", "meaning"), list(_causes(decision))),
     ):
         if rows:
@@ -183,7 +183,7 @@ def _ways(replies: Iterable[StepDecision]) -> Iterable[_Row]:
 def _causes(decision: Decision) -> Iterable[_Row]:
     for term in decision.causes:
         yield "", decision.outcome, term.code, term.rule, term.in_words()
-    for reply in decision.said:
+    for reply in decision.steps:
         outcome = f"{reply.answer.outcome} (foreseen)" if reply.foreseen else reply.answer.outcome
         terms = [*reply.answer.causes, *(t for t in reply.answer.needs if t not in reply.answer.causes)]
         for term in terms:

@@ -47,32 +47,32 @@ _WORDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The adverse record `said`, which counts against `target`.
+    """The adverse `record`, which counts against `target`.
 
     Attributes:
         what: one word, such as `revoked` or `marked`.
         proof: the ids of the records by which a stranger derives the finding.
     """
 
-    said: Stored
+    record: Stored
     target: Stored
     what: str
     proof: tuple[bytes, ...]
 
     def entry(self) -> str:
         """The finding in the field `found_since`. It has no sentences, because those change between versions."""
-        body = self.said.body
+        body = self.record.body
         details = {
-            "by": self.said.header.member,
+            "by": self.record.header.member,
             "reason": getattr(body, "reason", ""),
             "stolen_since": date_of(since) if (since := getattr(body, "compromised_since", 0)) else "",
             "until": date_of(body.until) if self.what == "suspended" else "",
         }
-        first = f"{date_of(self.said.header.at)} {self.what} {self.target.header.kind} {self.target.id.hex()[:16]}"
+        first = f"{date_of(self.record.header.at)} {self.what} {self.target.header.kind} {self.target.id.hex()[:16]}"
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
     def sentence(self, past: PastGovernance) -> str:
-        body, header = self.said.body, self.said.header
+        body, header = self.record.body, self.record.header
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
@@ -136,11 +136,11 @@ class Findings:
         Suspensions that ended before the time `at` are left out.
         """
         findings = {
-            (finding.said.header.at, finding.said.id, finding.target.id): finding
+            (finding.record.header.at, finding.record.id, finding.target.id): finding
             for record in records
             if record is not None
             for finding in (*self._on_record(record), *self._on_authority(record.authority))
-            if finding.what != "suspended" or finding.said.body.until > at
+            if finding.what != "suspended" or finding.record.body.until > at
         }
         return [findings[key] for key in sorted(findings)]
 

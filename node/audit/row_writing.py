@@ -8,7 +8,7 @@ from typing import BinaryIO
 
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit import matters as found
+from comity.node.audit import matters
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.completeness import derive_verdict
@@ -47,7 +47,7 @@ class Writer:
         self._targets: dict[bytes, None] = {}
         self._batches = 0
         self._rules: set[bytes] = set()
-        self._against = found.adverse(store)
+        self._against = matters.adverse(store)
         self._findings = Findings(past, self._against)
 
     def write(self, noted: Iterable[Stored], told: OnProgress, *, with_bundles: bool) -> None:
@@ -59,7 +59,7 @@ class Writer:
         with (self.folder / CSV).open("wb") as sheet, (self.folder / LINES).open("wb") as lines:
             sheet.write(sheet_head(self.audit))
             for done, matter in enumerate(
-                found.matters(store, noted, self._against, question.since, question.before)
+                matters.matters(store, noted, self._against, question.since, question.before)
             ):
                 rows = [row for row in matter.rows(self.past, self._findings) if question.has(row)]
                 targets = _targets(matter, rows, store) if rows else []

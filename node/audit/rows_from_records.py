@@ -65,7 +65,7 @@ class Matter:
             return list(Request(self, past, findings).rows())
         adverse = findings.behind([self.root], self.root.header.at)
         row = copy_row(
-            self, past, [f.said for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
+            self, past, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
         copied = [record for record in self.about if record.id == named_by(self.root)]
@@ -263,7 +263,9 @@ class Request:
     def _was_taken_back(self, approval: Stored, decision: Stored) -> bool:
         """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
         known = {record_id for vote in self._votes_of(decision) for record_id in vote.body.adverse}
-        return any(finding.said.id in known for finding in self.findings.behind([approval], decision.body.t))
+        return any(
+            finding.record.id in known for finding in self.findings.behind([approval], decision.body.t)
+        )
 
     def _undecided_row(self, index: int, group: ItemClass, declines: list[Stored]) -> Row:
         row, is_revoked = self.judged(index, group, None), self.findings.is_revoked

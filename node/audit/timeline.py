@@ -279,4 +279,4 @@ def _revocation_events(
         elif target.header.kind != "intent":
             for finding in (f for f in findings.behind([target], 0) if f.target.id == subject):
                 text = finding.sentence(past).removeprefix("Found since: ")
-                yield _event(finding.said, finding.said.header.kind, text[0].upper() + text[1:])
+                yield _event(finding.record, finding.record.header.kind, text[0].upper() + text[1:])

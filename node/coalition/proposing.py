@@ -125,7 +125,7 @@ def proposed(core: CoalitionCore, draft: Draft) -> EpochProposal:
 
 def _awaited(newest: EpochState, ballots: Ballots) -> list[str]:
     """The members that have taken no part in ballots yet, if the others have begun one and are too few."""
-    silent = [member for member in newest.members if ballots.said(member).last < 0]
+    silent = [member for member in newest.members if ballots.stated_by(member).last < 0]
     taking_part = len(newest.members) - len(silent)
     return silent if 0 < taking_part < newest.quorum else []
 

@@ -104,12 +104,12 @@ class DevFolder:
 
     Attributes:
         kept: whether the folder stays when the command ends.
-        found: whether the folder was there before the command.
+        existed: whether the folder was there before the command.
     """
 
     path: Path
     kept: bool
-    found: bool = False
+    existed: bool = False
 
     site = SubPath("site")
     """Taxonomy, policy and rules, as people write them."""
@@ -141,7 +141,7 @@ class DevFolder:
 
     def clear(self) -> None:
         """Remove everything in the folder, and the folder itself if the command has made it."""
-        if not self.found:
+        if not self.existed:
             shutil.rmtree(self.path, ignore_errors=True)
             return
         with contextlib.suppress(OSError):
@@ -163,7 +163,7 @@ def dev_folder(keep: Path | None) -> DevFolder:
             folder.clear()
             raise
         return folder
-    folder = DevFolder(keep.expanduser().absolute(), kept=True, found=keep.expanduser().exists())
+    folder = DevFolder(keep.expanduser().absolute(), kept=True, existed=keep.expanduser().exists())
     _require_short(folder, "choose a shorter one")
     if folder.path.exists() and not folder.path.is_dir():
         raise ConfigError(f"{keep}: this is not a folder")

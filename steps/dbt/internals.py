@@ -372,7 +372,7 @@ class Model:
         return str(copy)
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
-        table = self.engine.found((relation.database, relation.schema, relation.identifier))
+        table = self.engine.find_table((relation.database, relation.schema, relation.identifier))
         strict = self.engine.required(table).intersection(names) if table else set[str]()
         if strict and self.dialect == "duckdb":
             # DuckDB does not change a table that has indexes.

@@ -67,13 +67,13 @@ class Target:
     def dataset(self) -> DatasetForm | None:
         """The place of the table; None if it does not exist."""
         with self.engine.reading(f"{self} cannot be looked at"):
-            name = self.engine.found(self.name)
+            name = self.engine.find_table(self.name)
             return self.engine.dataset(name) if name is not None else None
 
     def has_rows(self, belongs: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
         with self.engine.reading(f"{self} cannot be read"):
-            if not belongs or self.engine.found(self.name) is None:
+            if not belongs or self.engine.find_table(self.name) is None:
                 return False
             return self.engine.has_rows(self.rows(belongs))
 
@@ -83,7 +83,7 @@ class Target:
         meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
         with engine.reading("the tables of assets cannot be looked at"):
             whole = {
-                asset: engine.found(name) for asset, name in meant.items() if name[-1].casefold() in last
+                asset: engine.find_table(name) for asset, name in meant.items() if name[-1].casefold() in last
             }
         return {asset: name for asset, name in whole.items() if name is not None and name in names}
 

@@ -147,7 +147,7 @@ def content_as(target: Target, belongs: PartitionFilter, media_type: str) -> Mea
         FileMissingError: there is no such table.
     """
     engine = target.engine
-    if (name := engine.found(target.name)) is None:
+    if (name := engine.find_table(target.name)) is None:
         raise FileMissingError(f"{target} does not exist")
     rows = target.rows(belongs)
     if not is_in_engine(media_type):

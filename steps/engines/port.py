@@ -177,7 +177,7 @@ class Engine(ABC):
                 self.run("rollback")
             raise
 
-    def said(self, error: Exception, *, hides: bool) -> str:
+    def error_text(self, error: Exception, *, hides: bool) -> str:
         """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
         if hides:
             return f"{type(error).__name__}. Its text is not shown, because it may quote a withheld value"
@@ -192,7 +192,7 @@ class Engine(ABC):
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
             kind = EngineUnavailableError if is_transient(exc) else EngineFailedError
-            failure = kind(f"{what}: {self.said(exc, hides=hides)}")
+            failure = kind(f"{what}: {self.error_text(exc, hides=hides)}")
             try:
                 raise failure from None
             finally:
@@ -261,12 +261,12 @@ class Engine(ABC):
     # Tables
 
     @abstractmethod
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         """The whole name of a table or view, as the catalogue spells it; None if there is none."""
 
     @abstractmethod
     def beside(self, name: Name) -> list[str]:
-        """The tables in the schema of a table that `found` has named."""
+        """The tables in the schema of a table that `find_table` has named."""
 
     @abstractmethod
     def obstacle(self, name: Name) -> str:

@@ -110,7 +110,7 @@ def publish(
                 engine.replace(name, list(checked.types), staged, where)
             if permitted is None:
                 return PublishResult({})
-            dataset = engine.dataset(name or engine.found(target.name) or target.name)
+            dataset = engine.dataset(name or engine.find_table(target.name) or target.name)
             contents = {
                 partition: replace(
                     measured(engine, target.rows(belongs), is_applied=True, hashes=target.table.digest),
@@ -139,7 +139,7 @@ def _replaceable_table(
         raise unwritable("partitions_not_mapped", problem)
     if lacking := engine.lacking(target.name):
         raise unwritable("table_not_replaceable", f"to write {target}, the connection needs {lacking}")
-    name = engine.found(target.name)
+    name = engine.find_table(target.name)
     if name is not None and (why := engine.obstacle(name)):
         raise unwritable("table_not_replaceable", f"Comity does not replace the rows of {target}: {why}")
     return name

@@ -69,7 +69,7 @@ def tables_read(target: Target, sql: str) -> set[Name]:
         for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
-                whole_names.add(engine.found(name))
+                whole_names.add(engine.find_table(name))
     return set(filter(None, whole_names))
 
 

@@ -21,7 +21,7 @@ def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tupl
     """As `recorded_content`, with the rows that were hashed."""
     engine = target.engine
     with engine.reading(f"{target} cannot be read"):
-        if engine.found(target.name) is None:
+        if engine.find_table(target.name) is None:
             raise FileMissingError(f"{target} does not exist")
         content = content_as(target, belongs, media_type) if media_type else UNBOUND
         return content, engine.loaded(target.rows(belongs))
@@ -33,7 +33,7 @@ def some_rows(target: Target) -> object:
 
     engine = target.engine
     with engine.reading(f"{target} cannot be read", hides=True):
-        if engine.found(target.name) is None:
+        if engine.find_table(target.name) is None:
             return None
         if engine.count(target.sql) <= ENGINE_ROWS:
             return engine.loaded(target.sql)

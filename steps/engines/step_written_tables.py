@@ -98,7 +98,7 @@ def look_before(
     """
     engine, written = target.engine, [*parts.values(), *also]
     with _reading(target, permitted):
-        if (name := engine.found(target.name)) is None:
+        if (name := engine.find_table(target.name)) is None:
             return TableBefore(has_rows=False, written=written, other_rows=0, others_fit=True)
         _, filled = _check_tables(target, name, permitted, parts, others, only_filled=True)
         children = () if any(parts.values()) else children_of(engine, name).values()
@@ -129,7 +129,7 @@ def look_after(
     engine = target.engine
     require_checkable(permitted, ())
     with _reading(target, permitted):
-        if (name := engine.found(target.name)) is None:
+        if (name := engine.find_table(target.name)) is None:
             problem = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
             raise unwritable(NOT_ENFORCEABLE, f"{problem}. Name the table that the step writes")
         children = children_of(engine, name)
@@ -244,7 +244,7 @@ def _check_tables(
     engine, columns = target.engine, list[str]()
     children, tables = children_of(engine, name), list(_with_children(engine, name, others))
     if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
-        staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
+        staged = engine.find_table((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
         if staged:
             paths = ("", *children_of(engine, staged))
             tables += [(path, table) for path, table in _with_children(engine, staged, ()) if path in paths]

@@ -65,7 +65,7 @@ class FrameRows(EngineRows):
 
 @contextlib.contextmanager
 def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
-    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.said`.
+    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.error_text`.
 
     Raises:
         UnwritableError: the frame is a stream.
@@ -83,7 +83,7 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
 def as_query(frame: Any, target: Target) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
     with in_spark(_without_labels(frame), hides=True) as (_, rows):
-        if target.engine.dialect != Spark.dialect or target.engine.found((rows,)) is None:
+        if target.engine.dialect != Spark.dialect or target.engine.find_table((rows,)) is None:
             text = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
             raise unwritable("not_a_table", text)
         yield Query(f"select * from {rows}")

@@ -64,12 +64,12 @@ class DuckDB(Engine):
         self._constraints: list[tuple[str, str]] = []
         """The kind and the columns of each constraint of the table that is replaced."""
 
-    def said(self, error: Exception, *, hides: bool) -> str:
+    def error_text(self, error: Exception, *, hides: bool) -> str:
         """DuckDB keeps no names of constraints, and quotes the values of keys. So their columns are named."""
         if type(error).__name__ != "ConstraintException":
-            return super().said(error, hides=hides)
+            return super().error_text(error, hides=hides)
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
-            return super().said(error, hides=False)
+            return super().error_text(error, hides=False)
         broken = [f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()]
         return f"the new rows break the constraint {' or '.join(broken) or 'of a key'}"
 
@@ -207,7 +207,7 @@ class DuckDB(Engine):
 
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
 
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         listed = self.run(
             "select table_catalog, table_schema, table_name, in_search_path(table_catalog, table_schema),"
             " current_database(), current_schema() from information_schema.tables"

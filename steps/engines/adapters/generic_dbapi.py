@@ -150,7 +150,7 @@ class Other(Engine):
         batches = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
         return (pa.array(list({value for (value,) in batch})) for batch in batches)
 
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         try:
             self.columns(self.named(name))
         except Exception as exc:
@@ -180,7 +180,7 @@ class Other(Engine):
         except Exception as exc:  # each driver has errors of its own
             if is_transient(exc):
                 raise
-            return f"{needs} refuses them ({self.said(exc, hides=False)}): return a data frame"
+            return f"{needs} refuses them ({self.error_text(exc, hides=False)}): return a data frame"
 
     def obstacle(self, name: Name) -> str:
         sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])

@@ -214,10 +214,12 @@ class PostgreSQL(Engine):
         self.temporaries.append(name)
         return name
 
-    def said(self, error: Exception, *, hides: bool) -> str:
+    def error_text(self, error: Exception, *, hides: bool) -> str:
         report: Any = getattr(error, "diag", None)
         if not (state := getattr(report, "sqlstate", None)):
-            return "the connection is lost" if self.connection.closed else super().said(error, hides=hides)
+            return (
+                "the connection is lost" if self.connection.closed else super().error_text(error, hides=hides)
+            )
         # A function can raise any state with any text. Its errors have a context.
         is_own = not report.context or report.source_function in (
             "PreventCommandIfReadOnly",
@@ -225,7 +227,7 @@ class PostgreSQL(Engine):
         )
         if is_own and state.startswith(_WITHOUT_VALUES):
             return f"SQLSTATE {state}, {type(error).__name__}: {report.message_primary}"
-        return f"SQLSTATE {state}, {super().said(error, hides=hides)}"
+        return f"SQLSTATE {state}, {super().error_text(error, hides=hides)}"
 
     def columns(self, rows: str) -> dict[str, str]:
         seen, query = {} if self._seen is None else self._seen, f"select * from {rows} comity_rows limit 0"
@@ -345,7 +347,7 @@ class PostgreSQL(Engine):
             "select " + ", ".join(f"set_config('{k}', {self.literal(v)}, true)" for k, v in settings.items())
         )
 
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         listed = self.run(
             "select current_database(), nspname, relname from pg_class c join pg_namespace n on n.oid = relnamespace"
             f" where c.oid = to_regclass({self.literal(self.named(name))})"
@@ -386,7 +388,7 @@ class PostgreSQL(Engine):
             f"select case when to_regnamespace(quote_ident({schema})) is null then {lock}, 0) end,"
             f" {lock}, hashtext({self.literal(name[-1])}))"
         )
-        if self.found(name) is not None:
+        if self.find_table(name) is not None:
             self.run(f"lock table {self.named(name)} in share row exclusive mode")
 
     def needs_staging(self, name: Name | None, query: str) -> bool:

@@ -148,7 +148,7 @@ class Snowflake(Other):
             f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
         )
 
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         whole = self._whole_name(name)
         return (
             whole

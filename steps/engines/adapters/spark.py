@@ -124,9 +124,9 @@ class Spark(Engine):
         with _executor_errors():
             return list(map(tuple, self.connection.sql(sql).collect()))
 
-    def said(self, error: Exception, *, hides: bool) -> str:
+    def error_text(self, error: Exception, *, hides: bool) -> str:
         condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hides else None
-        return (condition[0] if condition else "") + super().said(error, hides=hides)
+        return (condition[0] if condition else "") + super().error_text(error, hides=hides)
 
     def _release_at_end(self, release: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
@@ -262,7 +262,7 @@ class Spark(Engine):
     def loaded(self, rows: str) -> object:
         return self.frame(rows).toPandas()
 
-    def found(self, name: Name) -> Name | None:
+    def find_table(self, name: Name) -> Name | None:
         catalog, table = self.connection.catalog, super().named(name)
         if not catalog.tableExists(table):
             return None
@@ -429,7 +429,7 @@ class Spark(Engine):
         """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
         if not (properties := self._properties(staging)) or properties.get("comity.writer") != writer:
             return
-        both = (staging, super().named(name)) if "comity.old" in properties and self.found(name) else ()
+        both = (staging, super().named(name)) if "comity.old" in properties and self.find_table(name) else ()
         if len({self._about(table)["Location"] for table in both}) == 1:
             self.run(f"alter table {staging} set location {self.literal(properties['comity.old'])}")
         self.run(f"drop table if exists {staging}")

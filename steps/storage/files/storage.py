@@ -180,7 +180,7 @@ class FormattedFile:
             raise FileError(f"{self.file.path} {NO_KEY}")
         return self.opened
 
-    def found(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
+    def as_version(self, where: str, sidecar: bytes) -> StoredVersion[FormattedFile]:
         # A writer may have replaced the sidecar since the file was read. A copy must not get that version's salt.
         file, sidecar = self.file, with_salt(sidecar, self.file.salt)
         version: StoredVersion[FormattedFile] = StoredVersion(
@@ -401,7 +401,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             raise FileMissingError(
                 f"there is no file of {words} yet, at {path}: materialize it, or wait until its step has"
             )
-        version = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
+        version = FormattedFile(file, self.form).as_version(str(path), read_sidecar(path) or b"")
         return replace(version, recovered=recovered)
 
     def unfinished(self, slot: Slot) -> Iterator[StoredVersion[FormattedFile]]:
@@ -410,7 +410,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             is_left = writer_has_ended(beside, time.time())
             file = self._read(beside)
             if file is not None:
-                yield FormattedFile(file, self.form, is_left).found(str(beside), b"")
+                yield FormattedFile(file, self.form, is_left).as_version(str(beside), b"")
 
     def _read(self, path: Path) -> VersionFile | None:
         return read_whole(path) if self.form == "csv" else read_own(path)

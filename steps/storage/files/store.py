@@ -60,7 +60,7 @@ class PartnerInput:
             form: name_of(self.name.split("/"), partition, form) for form in FORMATS.values()
         }
         copies = [
-            FormattedFile(read[0], form).found(self.exchange.where(name), read[1])
+            FormattedFile(read[0], form).as_version(self.exchange.where(name), read[1])
             for form, name in names.items()
             if (read := self.exchange.read(name, self.bytes_max)) is not None
         ]

@@ -91,7 +91,7 @@ def test_the_order_of_arrival_does_not_matter(world: World) -> None:
     for order in permutations(held):
         ballots = Ballots(world[NORTH].holdings.epoch, order)
         assert ballots.prepared == {Choice(4, X)}
-        assert ballots.said(SOUTH) == BallotStatements(6, Choice(4, X))
+        assert ballots.stated_by(SOUTH) == BallotStatements(6, Choice(4, X))
 
 
 def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world: World) -> None:
@@ -101,7 +101,7 @@ def test_a_statement_counts_for_one_epoch_with_the_key_of_the_epoch_before(world
         say(world, SOUTH, "prepare", 2, subject=()),
         say(world, SOUTH, "prepare", 3, subject=(Y,)),
     )
-    assert ballots.said(SOUTH) == BallotStatements()
+    assert ballots.stated_by(SOUTH) == BallotStatements()
 
 
 def test_an_epoch_is_chosen_by_a_quorum_of_one_ballot(world: World) -> None:
@@ -335,7 +335,7 @@ def test_a_node_that_lost_its_key_goes_on_in_ballots_with_the_next_one(
     assert (said is not None) == is_heard
     if said is not None:
         world.tell(said)
-        assert world[SOUTH].holdings.ballots.said(NORTH).last >= 0
+        assert world[SOUTH].holdings.ballots.stated_by(NORTH).last >= 0
 
 
 def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: World) -> None:
@@ -349,4 +349,4 @@ def test_a_replaced_key_says_nothing_once_an_epoch_lists_the_new_one(world: Worl
         world, NORTH, "prepare", 1, previous=epoch.id, certificate=world[NORTH].certificate.encoded()
     )
     world.tell(stolen, only=[SOUTH])
-    assert holdings.ballots.said(NORTH) == BallotStatements()
+    assert holdings.ballots.stated_by(NORTH) == BallotStatements()

@@ -139,11 +139,11 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
-    copy, matters = clinic.copy(place), row_writing.found.matters
+    copy, matters = clinic.copy(place), row_writing.matters.matters
     (refused,) = (row["record"] for row in rows_of(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
-            row_writing.found, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
+            row_writing.matters, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
         )
         assert is_missing(copy.audit(status=1)[1], "No row shows refusal", clinic.refusal)
     folder, _ = copy.audit()

@@ -145,7 +145,10 @@ def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkey
             publish(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
         with engine.transaction(writes=False):
             assert not engine.run(ENGINES[warehouse.dialect].temporaries)
-            assert sorted(map(str.lower, engine.beside(engine.found(target.name)))) == ["export", "people"]
+            assert sorted(map(str.lower, engine.beside(engine.find_table(target.name)))) == [
+                "export",
+                "people",
+            ]
     pseudonym = "p_" + keyed(KEY, "ada@mail.example")[:16].hex()
     assert warehouse.rows("export") == [(1, pseudonym)]
     keys = [KEY, LIST_KEY, ENTRY, bytes(each ^ 0x36 for each in KEY)]

@@ -100,7 +100,7 @@ def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, mo
     monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
     warehouse.run("create table {s}.export as select 1 as id")
     killed, engine = Killed(warehouse.connection()), adapter.Spark(warehouse.connection())
-    name = engine.found((warehouse.schema, "export"))
+    name = engine.find_table((warehouse.schema, "export"))
     killed.replace(name, ["id"], "(select 2 as id)", "")
     ((_, commit),) = killed._pending.values()
     if has_switched:
@@ -124,7 +124,7 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
     def write(number):
         engine = adapter.Spark(warehouse.connection())
         with engine.transaction(writes=True):
-            name = engine.found((warehouse.schema, "export"))
+            name = engine.find_table((warehouse.schema, "export"))
             engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
 
     with ThreadPoolExecutor(2) as pool:
@@ -197,5 +197,5 @@ def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_ta
         engine.create(name, "select 1 as id")
     warehouse.run(str(raised.value).partition("Run this first: ")[2])
     with engine.transaction(writes=True):
-        engine.replace(engine.found(name), ["id"], "(select 1 as id)", "")
+        engine.replace(engine.find_table(name), ["id"], "(select 1 as id)", "")
     assert warehouse.rows("export") == [(1,)]
