@@ -118,10 +118,9 @@ def vague_names(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
         if getattr(node, "name", "") in ("parsed", "copy_if_due"):  # their parameters are released
             continue
-        names = getattr(node, "target" if isinstance(node, ast.For | ast.AsyncFor) else "args", None)
-        for part in ast.walk(names) if isinstance(names, ast.AST) else ():
+        for part in ast.walk(node) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else ():
             if getattr(part, "id", getattr(part, "arg", "")) in ("each", "said", "found"):
-                yield f"line {part.lineno}: name the loop variable or parameter by what it is"
+                yield f"line {part.lineno}: name the variable or parameter by what it is"
 
 
 OF_MODULES: Final = (long_functions, relative_imports, bare_excepts, missing_docstring)
@@ -139,7 +138,7 @@ def test_every_file_keeps_the_rules() -> None:
     ("rule", "breach"),
     [
         (long_functions, "def f():\n" + "    pass\n" * FUNCTION_LINES_MAX),
-        (vague_names, "for _, each in pairs: pass"),
+        (vague_names, "def f(): return [each for each in pairs]"),
         (vague_names, "def f(*, said): pass"),
         (relative_imports, "from . import a"),
         (bare_excepts, "try:\n    pass\nexcept:\n    pass"),

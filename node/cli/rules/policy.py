@@ -398,7 +398,7 @@ def _write_draft(
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or (), at.coalition)),
         *misspelt_assets(files, known_assets(at)),
-        *(warning(str(out), "assets_shared", sentence, "") for sentence in newly_shared(hand, file)),
+        *newly_shared(hand, file),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
     ]
     drafted, file = file, sign_draft(file, author, read_card(hand.home.card), now())
@@ -416,7 +416,11 @@ def _write_draft(
     write_coalition(out, file, replace=force)
 
     def say(console: Console) -> None:
-        say_warnings(console, warnings)
+        # Programs know the warning about shared assets as a plain sentence, so `--json` keeps it so.
+        rows = [
+            warning(str(out), "assets_shared", row, "") if isinstance(row, str) else row for row in warnings
+        ]
+        say_warnings(console, rows)
         say_changes(console, changes, number - 1)
         say_outdated(console, value["outdated"], number, has_partners=len(held.in_force) > 1)
         console.print(f"Drafted epoch {number} with {', '.join(value['policies'])} in {out}.")

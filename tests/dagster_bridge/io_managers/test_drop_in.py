@@ -74,7 +74,7 @@ def test_the_next_step_gets_the_kind_of_table_that_it_names_or_that_was_returned
     assets += [reading(f"after_{name}", name) for name in returned]
     assets += [reading(kind.__name__, "query", kind) for kind in named]
 
-    @dg.asset(io_manager_key="files")
+    @dg.asset
     def annotated() -> pa.Table:
         return TABLE
 
