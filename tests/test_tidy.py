@@ -138,7 +138,7 @@ def test_every_file_keeps_the_rules() -> None:
     ("rule", "breach"),
     [
         (long_functions, "def f():\n" + "    pass\n" * FUNCTION_LINES_MAX),
-        (vague_names, "def f(): return [each for each in pairs]"),
+        (vague_names, "def f(): return [1 for each in pairs]"),
         (vague_names, "def f(*, said): pass"),
         (relative_imports, "from . import a"),
         (bare_excepts, "try:\n    pass\nexcept:\n    pass"),

@@ -48,7 +48,7 @@ FURTHER = 5
 """Further queries in each round."""
 
 
-def found(member: Organization) -> None:
+def found_coalition(member: Organization) -> None:
     """Start the node of a coalition of one. It runs queries, and serves agents at the workers' port."""
     site, config = member.home.parent, member.home / "node.toml"
     peers, workers = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -158,7 +158,7 @@ def main() -> None:
     with short_folder() as place:
         member = Organization("clinic.example", place / "clinic")
         try:
-            found(member)
+            found_coalition(member)
             file = make_table(member, options.rows)
             size = file.stat().st_size
             for number in range(options.rounds):

@@ -38,7 +38,7 @@ from demo_main import (
 from demo_main.accounts import choose_accounts
 from demo_main.commands import Commands, program
 from demo_main.doors import open_doors
-from demo_main.founding import found
+from demo_main.founding import found_coalition
 from demo_main.lineage import read_lineage
 from demo_main.officer import OfficersBrowser, browser_program
 from demo_main.organizations import ACCOUNTS, Cast
@@ -189,7 +189,7 @@ def play(place: Path, story: Story, supervisor: Supervisor, *, hold: bool, look:
     try:
         browser = browser_program() if look else ""
         stage.browser = OfficersBrowser(browser) if browser else None
-        found(stage)
+        found_coalition(stage)
         phases_work.release(stage)
         for phase in PHASES_AFTER:
             phase(stage)

@@ -29,7 +29,7 @@ AT_ONCE: Final = 4
 """Commands that run at the same time: one for each organization."""
 
 
-def found(stage: Stage) -> None:
+def found_coalition(stage: Stage) -> None:
     """From empty homes to a coalition of running nodes with credentials, consents and transitions."""
     with ThreadPoolExecutor(AT_ONCE) as pool:
         _make_homes(stage, pool)

@@ -39,7 +39,7 @@ class Organization(Folder):
         shutil.copy(HERE / f"{name}.py", self.path / "definitions.py")
 
 
-def found(clinic: Organization, institute: Organization) -> None:
+def found_coalition(clinic: Organization, institute: Organization) -> None:
     """Make a home for each node, a coalition whose policy both organizations sign, and one of the clinic alone."""
     init = "comity node init --purpose survival_study"
     ports = free_ports(2)
@@ -129,7 +129,7 @@ def tell(place: Path) -> None:
         shutil.copy(HERE / name, place)
     rules = (place / "policy.cedar").read_text().split("\n\n")
     say("A clinic and an institute found a coalition. Both sign its policy, which has this rule:", rules[2])
-    found(clinic, institute)
+    found_coalition(clinic, institute)
     say("Each starts its own node, and the nodes connect. The clinic also has rules of its own.")
     start_nodes(clinic, institute)
     release(clinic, institute)

@@ -99,6 +99,16 @@ TAXONOMY_ERRORS = [
 ]
 
 
+@pytest.mark.parametrize(("text", "said"), TAXONOMY_ERRORS)
+def test_a_wrong_taxonomy_names_line_and_key(site: Path, text: str, said: str) -> None:
+    path = site / "taxonomy.toml"
+    path.write_text(text)
+    with pytest.raises(ConfigError) as excinfo:
+        read_taxonomy(path)
+    assert str(excinfo.value).startswith(str(path))
+    assert said in str(excinfo.value)
+
+
 POLICY_ERRORS = [
     ("", "rules: missing"),
     ('rule = "policy.cedar"\n', ":1: rule: unknown key; did you mean rules?"),
@@ -117,17 +127,14 @@ POLICY_ERRORS = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("read", "text", "problem"),
-    [(read_taxonomy, *case) for case in TAXONOMY_ERRORS] + [(read_policy, *case) for case in POLICY_ERRORS],
-)
-def test_a_wrong_taxonomy_or_policy_names_line_and_key(site: Path, read, text: str, problem: str) -> None:
-    path = site / "wrong.toml"
+@pytest.mark.parametrize(("text", "said"), POLICY_ERRORS)
+def test_a_wrong_policy_names_line_and_key(site: Path, text: str, said: str) -> None:
+    path = site / "policy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as excinfo:
-        read(path)
+        read_policy(path)
     assert str(excinfo.value).startswith(str(path))
-    assert problem in str(excinfo.value)
+    assert said in str(excinfo.value)
 
 
 def test_rules_that_do_not_compile_are_refused_with_their_place(site: Path) -> None:
