@@ -24,7 +24,7 @@ import trio
 
 from agents import Holder
 from comity.node.clock import SystemClock
-from comity.node.core.control_records import controls
+from comity.node.core.own_log import controls
 from comity.node.home.home import Home
 from comity.node.opening import build_core, read_home_contents
 from comity.node.store.queries import Store
