@@ -1,4 +1,4 @@
-"""The forms about copies of classed columns, and columns that look like contact data. They hold names, no values."""
+"""The forms about copies of classed columns, contact data, and shapes of columns. They hold names and counts only."""
 
 from __future__ import annotations
 
@@ -12,7 +12,23 @@ REPLACED: Final = ""
 SUPERSEDED: Final = "superseded"
 """The only code of a `FailureForm` if the work goes on under a second intent."""
 
-ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs"]
+ContactKind: TypeAlias = Literal["e-mail addresses", "telephone numbers", "IBANs", "card numbers"]
+ShapeType: TypeAlias = Literal["text", "whole", "fraction", "time", "boolean", "nested", "other"]
+
+FINDINGS_MAX: Final = 1_000
+"""The search of values stops counting a kind here, so this count means "at least". Each finding costs a check."""
+SHAPE_ROWS: Final = 10_000
+"""Most rows from which a shape is taken. They show whether values repeat, in a few milliseconds for a column."""
+_NEARLY_ALL: Final = 0.9
+_TYPE_WORDS: Final[dict[ShapeType, str]] = {
+    "text": "text",
+    "whole": "whole numbers",
+    "fraction": "numbers",
+    "time": "dates or times",
+    "boolean": "true or false",
+    "nested": "lists or fields",
+    "other": "values of another type",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,3 +81,39 @@ class ContactColumns:
 
     asset: str
     columns: dict[str, ContactKind]
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnShape:
+    """The type of a column, and counts from a sample of its rows."""
+
+    name: str
+    type: ShapeType
+    rows: int
+    """The values in the sample that are not missing."""
+    distinct: int
+    digits: int = 0
+    """For whole numbers: the digits of the median, without its sign."""
+    years: int = 0
+    """For times: the years between the earliest tenth and the latest tenth. Dates of birth span decades."""
+    contact: str = ""
+    """The `ContactKind` that the sample has, if any."""
+    sources: list[str] = field(default_factory=list[str])
+    """The columns from which it is made, if they are known."""
+
+    def in_words(self) -> str:
+        """Such as "text, nearly all distinct"."""
+        what = _TYPE_WORDS[self.type]
+        if self.digits > 1:
+            what += f" of {self.digits} digits"
+        if self.contact:
+            what += f" with {self.contact}"
+        if not self.rows:
+            return f"{what}, no values"
+        if self.type in ("boolean", "nested"):
+            return what
+        if self.distinct == 1:
+            return f"{what}, one value"
+        if self.distinct >= _NEARLY_ALL * self.rows:
+            return f"{what}, nearly all distinct"
+        return f"{what}, {self.distinct:,} different values in {self.rows:,} rows"

@@ -41,6 +41,9 @@ class _Spark(Spark):
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
 
+    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        return Engine.batches(self, sql)
+
     def columns(self, rows: str) -> dict[str, str]:
         return {name: kind for name, kind, _ in self.run(f"describe query select * from {rows} comity_rows")}
 

@@ -82,6 +82,8 @@ class Engine(ABC):
     """Its name in sqlglot."""
     can_restrict: ClassVar[bool] = True
     """Whether it has what obligations and digests need."""
+    can_search: ClassVar[bool] = True
+    """Whether it has `as_text` and `matches`, for the search of values."""
     joins: ClassVar[bool] = False
     """Whether `computed` reads the rows by itself, so that they must not change afterwards."""
     has_snapshots: ClassVar[bool] = True
@@ -246,6 +248,26 @@ class Engine(ABC):
     def is_pseudonym(self, text: str) -> str:
         """The condition that an expression has the form `PSEUDONYM_FORM`."""
         raise NotImplementedError
+
+    def as_text(self, value: str, type_name: str) -> str | None:
+        """An expression for all text in a value, without a collation; None if its type holds no text."""
+        raise NotImplementedError
+
+    def matches(self, text: str, pattern: str) -> str:
+        """The condition that a part of a text matches a regular expression."""
+        raise NotImplementedError
+
+    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        """Yield the rows of a query, in lists of bounded size if the driver can."""
+        if records := self.run(sql):
+            yield records
+
+    def text_batches(self, sql: str) -> Iterator[list[Any]]:
+        """Yield the rows of a query whose columns are texts. Each batch has an array of Arrow for each column."""
+        for records in self.batches(f"select distinct * from ({sql}) comity_texts"):
+            from comity.steps.tables.arrow import pa
+
+            yield [pa.array(cells, pa.large_string()) for cells in zip(*records, strict=True)]
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """The SHA-256 (hex) and the number of rows of each group of row hashes, whatever the session has set."""

@@ -1,14 +1,22 @@
-"""Recognise e-mail addresses, telephone numbers and IBANs by their form. Importing this module imports pyarrow."""
+"""Searches all rows of a column for contact and account data, and tells the kind of a copied value by its form.
+
+Arrow picks the rows that may have such data, and `contact_texts` reads only those.
+Importing this module imports pyarrow.
+"""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
-from comity.node.client.column_forms import ContactKind
-from comity.steps.tables.arrow import pc
+from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
+from comity.steps.tables.arrow import pa, pc, shows_no_value
+from comity.steps.tables.card_numbers import CardNumbers
 from comity.steps.tables.column_values import (
+    Column,
     bytes_in,
     columns_in_memory,
     is_number_or_time,
@@ -16,9 +24,12 @@ from comity.steps.tables.column_values import (
     sample_of,
     spelled,
 )
+from comity.steps.tables.contact_texts import ANY_CANDIDATE, CANDIDATES, FINDERS, compared, unescaped
 
 SAMPLE_CELLS: Final = 1_000
 """Cells of a column by which its kind is told."""
+_SEARCHED_TOGETHER: Final = 32_768
+"""Rows that become one text of Python. A kind that has reached `FINDINGS_MAX` skips the later rows."""
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
 _SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
 _BETWEEN_ADDRESSES: Final = "[{}]+".format("".join(f"\\x{ord(sign):02x}" for sign in _SEPARATORS))
@@ -30,6 +41,103 @@ _TELEPHONE: Final = re.compile(
 _NO_TELEPHONE: Final = re.compile(r"\d\d[ -]\d\d[ -]\d{4}|\+\d+\.\d+")
 _IBAN: Final = re.compile(r"[a-z]{2}[0-9]{2}[a-z0-9]{11,30}")
 _IBAN_MODULUS: Final = 97
+
+
+class ContactSearch:
+    """The search of one column. Its result depends neither on the order of the rows, nor on their batches.
+
+    Args:
+        harmless: values that are no findings. Letter case does not count, nor do the separators of a number.
+    """
+
+    def __init__(self, harmless: Collection[str] = ()) -> None:
+        self._harmless = frozenset(map(compared, harmless))
+        self._values: dict[ContactKind, set[str]] = {kind: set() for kind in FINDERS}
+        self._cards = CardNumbers(self._harmless)
+
+    @shows_no_value
+    def add(self, values: Any) -> None:
+        """Search an array of Arrow, of any type."""
+        for leaf in _text_leaves(values):
+            is_text = leaf.type in (pa.string(), pa.large_string())
+            for start in range(0, len(leaf), _SEARCHED_TOGETHER):
+                # A search in bytes is faster than one in letters.
+                rows = _matching(leaf.slice(start, _SEARCHED_TOGETHER).cast(pa.large_binary()), ANY_CANDIDATE)
+                if len(rows):
+                    self._search(pc.unique(rows) if is_text else _holding_text(rows))
+
+    def findings(self) -> dict[ContactKind, int]:
+        """The number of distinct values of each kind that the column has, up to `FINDINGS_MAX`."""
+        counts: dict[ContactKind, int] = {kind: len(values) for kind, values in self._values.items()}
+        counts["card numbers"] = self._cards.count()
+        return {kind: min(count, FINDINGS_MAX) for kind, count in counts.items() if count}
+
+    def _search(self, rows: Any) -> None:
+        self._cards.add(_joined(_matching(rows, CANDIDATES["card numbers"])))
+        for kind, values in self._values.items():
+            if len(values) >= FINDINGS_MAX:
+                continue
+            for value in FINDERS[kind](_joined(_matching(rows, CANDIDATES[kind]))):
+                if value not in self._harmless:
+                    values.add(value)
+                if len(values) >= FINDINGS_MAX:
+                    break
+
+
+def _text_leaves(values: Any) -> Iterator[Any]:
+    """The arrays of texts or bytes in a column."""
+    if is_number_or_time(values):
+        return
+    for leaf in leaves_of(values):
+        if pa.types.is_run_end_encoded(leaf.type):
+            yield from _text_leaves(pc.run_end_decode(leaf))
+        elif pa.types.is_union(leaf.type):
+            yield pa.array([str(cell) for cell in leaf.to_pylist()], pa.large_string())
+        elif not is_number_or_time(leaf):
+            yield leaf
+
+
+def _matching(rows: Any, pattern: str) -> Any:
+    return rows.filter(pc.match_substring_regex(rows, pattern))
+
+
+def _holding_text(rows: Any) -> Any:
+    """The rows in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
+    with suppress(pa.ArrowInvalid):
+        return pc.unique(rows.cast(pa.large_string())).cast(pa.large_binary())
+    cells: list[bytes] = rows.to_pylist()
+    texts = [cell for cell in cells if cell.decode(errors="ignore").encode() == cell]
+    return pa.array(texts, pa.large_binary())
+
+
+def _joined(rows: Any) -> str:
+    """Rows as the lines of one text."""
+    lines = pa.LargeListArray.from_arrays([0, len(rows)], rows)
+    joined = pc.binary_join(lines, pa.scalar(b"\n", pa.large_binary()))[0].as_py()
+    return unescaped(joined.decode(errors="replace"))
+
+
+def kind_in(batches: Iterable[Any]) -> ContactKind | None:
+    """The kind of which a column has most, as advice. A column of national telephone numbers counts too."""
+    search, is_national = ContactSearch(), False
+    for cells in batches:
+        search.add(cells)
+        samples = (pc.unique(spelled(sample_of(leaf, SAMPLE_CELLS))) for leaf in _text_leaves(cells))
+        is_national |= "telephone numbers" in map(kind_of_most, samples)
+    if findings := search.findings():
+        return max(findings, key=findings.__getitem__)
+    return "telephone numbers" if is_national else None
+
+
+def contact_columns(value: object) -> dict[str, ContactKind]:
+    """The columns of a table in memory whose values look like contact or account data."""
+    parts: dict[str, list[Column]] = {}
+    for column in columns_in_memory(value):
+        parts.setdefault(column.name, []).append(column)
+    kinds: dict[str, ContactKind | None] = {
+        name: kind_in(part.read() for part in columns) for name, columns in parts.items()
+    }
+    return {name: kind for name, kind in kinds.items() if kind}
 
 
 def contact_kind(text: str) -> ContactKind | None:
@@ -51,18 +159,6 @@ def kind_of_most(texts: Any) -> ContactKind | None:
         if kind and 2 * count >= kinds.total():
             return kind
     return None
-
-
-def contact_columns(value: object) -> dict[str, ContactKind]:
-    """The columns of a table in memory whose values look like contact or account data."""
-    kinds: dict[str, ContactKind] = {}
-    for column in columns_in_memory(value):
-        for leaf in leaves_of(column.read()):
-            if is_number_or_time(leaf):
-                continue
-            if kind := kind_of_most(pc.unique(spelled(sample_of(leaf, SAMPLE_CELLS)))):
-                kinds[column.name] = kind
-    return kinds
 
 
 def addresses_within(texts: Any) -> Any:

@@ -38,6 +38,7 @@ _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 """The settings that change the text of a time with a zone."""
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
+_HOLDS_TEXT: Final = re.compile(r"VARCHAR|ENUM|JSON|VARIANT|BLOB")
 _KINDS: Final[dict[Kind, str]] = {
     "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|(VARIANT|JSON)(\[.*)?",
     "text": r"VARCHAR|ENUM\(.*\)",
@@ -164,6 +165,19 @@ class DuckDB(Engine):
 
     def is_pseudonym(self, text: str) -> str:
         return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_FORM}')"
+
+    def as_text(self, value: str, type_name: str) -> str | None:
+        if type_name == "BLOB":
+            return f"try(decode({value}))"
+        return f'(cast({value} as varchar) collate "C")' if _HOLDS_TEXT.search(type_name) else None
+
+    def matches(self, text: str, pattern: str) -> str:
+        return f"regexp_matches({text}, {self.literal(pattern)})"
+
+    def text_batches(self, sql: str) -> Iterator[list[Any]]:
+        from comity.steps.tables.duckdb_types import reader_of
+
+        return (batch.columns for batch in reader_of(self.connection.sql(sql), BATCH_ROWS))
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """A group is a run of the sorted row hashes, so equal rows make no group larger.

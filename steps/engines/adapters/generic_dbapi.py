@@ -44,6 +44,7 @@ _OBSTACLES: Final = {
 
 class Other(Engine):
     can_restrict = False
+    can_search = False
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)

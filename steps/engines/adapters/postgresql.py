@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib
 import io
+import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -50,6 +51,12 @@ _KINDS: Final[dict[str, Kind]] = {
     **dict.fromkeys(("date", "timestamp without time zone"), "time"),
     "timestamp with time zone": "zoned",
 }
+_WITHOUT_TEXT: Final = re.compile(
+    r"(smallint|integer|bigint|real|double precision|numeric|money|boolean|uuid|date|interval|time(stamp)? with.*)"
+    r"(\[\])?"
+)
+"""The search of values reads all other types, because an extension's type may hold text."""
+_UTF8_IN_HEX: Final = "^([0-7].|[cd].[89ab].|e.([89ab].){2}|f.([89ab].){3})*$"
 _PRINTING: Final = {
     "timezone": "UTC",
     "datestyle": "ISO, YMD",
@@ -288,21 +295,15 @@ class PostgreSQL(Engine):
         """Yield pairs of arrays: the distinct `_key` texts of a column, and the value of each."""
         from comity.steps.tables.arrow import pa, pc
 
-        kind, key, cursor = self.columns(rows)[column], self._key(column), new_name()
+        kind, key = self.columns(rows)[column], self._key(column)
         is_text = kind == "uuid" or self.kind(kind) == "text"
         listed = key if is_text else f"on ({key}) {key}, comity_rows.{self.quote(column)}"
-        query = f"select distinct {listed} from {rows} comity_rows"
-        self._execute(f"declare {cursor} no scroll cursor with hold for {query}")
-        try:
-            while batch := self._execute(f"fetch {BATCH_ROWS} from {cursor}")[1]:
-                keys = pa.array([row[0] for row in batch], pa.string())
-                if is_text:
-                    yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
-                else:
-                    yield keys, self._array([row[1] for row in batch], kind)
-        finally:
-            with suppress(Exception):
-                self._execute(f"close {cursor}")
+        for batch in self.batches(f"select distinct {listed} from {rows} comity_rows"):
+            keys = pa.array([row[0] for row in batch], pa.string())
+            if is_text:
+                yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
+            else:
+                yield keys, self._array([row[1] for row in batch], kind)
 
     def _array(self, values: list[Any], kind: str) -> Any:
         from comity.steps.tables.arrow import pa
@@ -325,6 +326,24 @@ class PostgreSQL(Engine):
         # The server takes several times as long for a regular expression that counts.
         form = f"""(cast({text} as text) collate "C")"""
         return f"(octet_length({form}) in (0, 34) and {form} ~ '^$|^p_[0-9a-f]*$')"
+
+    def as_text(self, value: str, type_name: str) -> str | None:
+        if type_name == "bytea":
+            is_text = self.matches(f"encode({value}, 'hex')", _UTF8_IN_HEX)
+            return f"case when {is_text} then encode({value}, 'escape') end"
+        return None if _WITHOUT_TEXT.fullmatch(type_name) else f'(cast({value} as text) collate "C")'
+
+    def matches(self, text: str, pattern: str) -> str:
+        return f"{text} ~ {self.literal(pattern)}"
+
+    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        self._execute(f"declare {(cursor := new_name())} no scroll cursor with hold for {sql}")
+        try:
+            while batch := self._execute(f"fetch {BATCH_ROWS} from {cursor}")[1]:
+                yield batch
+        finally:
+            with suppress(Exception):
+                self._execute(f"close {cursor}")
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         cells = ", ".join(map(self.quote, types))

@@ -60,6 +60,7 @@ class Snowflake(Other):
     parser = "snowflake"
     has_snapshots = False
     can_restrict = True
+    can_search = True
     joins = True
     types: ClassVar[Mapping[str, str]] = {**Other.types, "time": "timestamp_ntz", "zoned": "timestamp_tz"}
 
@@ -121,6 +122,17 @@ class Snowflake(Other):
 
     def is_pseudonym(self, text: str) -> str:
         return f"regexp_like(collate({text}, ''), '{PSEUDONYM_FORM}')"
+
+    def as_text(self, value: str, type_name: str) -> str | None:
+        if type_name == "binary":
+            return f"try_hex_decode_string(hex_encode({value}))"
+        if self.kind(type_name) == "nested":
+            return f"to_json(cast({value} as variant))"
+        return f"collate({value}, '')" if type_name == "text" else None
+
+    def matches(self, text: str, pattern: str) -> str:
+        # This function compares the whole text. With `s`, a dot also matches a line break.
+        return f"regexp_like({text}, {self.literal(f'.*({pattern}).*')}, 's')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         cells = " || ',' || ".join(self._cell(*column) for column in types.items())

@@ -71,6 +71,9 @@ _IN_ARROW: Final = {
 """The types that functions can get, apart from texts, decimals, and times with a zone."""
 _SHORT: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
 """Types whose text has no comma, and is the same in every session. That of longer decimals may have an exponent."""
+_HOLDS_TEXT: Final = r"string|char|variant|binary"
+_NOT_UTF8: Final = r"\uFFFD"
+"""Java reads this sign for bytes that are no UTF-8."""
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
     " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
@@ -197,10 +200,8 @@ class Spark(Engine):
 
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         kind, text = self.example(rows, column).type, self._text(column, self.columns(rows)[column])
-        with _executor_errors():
-            stream = self.connection.sql(f"select distinct {text} from {rows} comity_rows").toLocalIterator()
-            while texts := [value for (value,) in islice(stream, BATCH_ROWS)]:
-                yield _parsed(texts, kind)
+        for records in self.batches(f"select distinct {text} from {rows} comity_rows"):
+            yield _parsed([value for (value,) in records], kind)
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         from comity.steps.tables.arrow import pa, shows_no_value
@@ -230,6 +231,22 @@ class Spark(Engine):
         # In Java, `$` also matches before a last line break, and a list of characters is faster than two ranges.
         form = PSEUDONYM_FORM.replace("$", r"\z").replace("0-9a-f", "0123456789abcdef")
         return f"cast({text} as string) rlike {self.literal(form)}"
+
+    def as_text(self, value: str, type_name: str) -> str | None:
+        # The way through bytes drops a collation.
+        text = f"cast(cast(cast({value} as string) as binary) as string)"
+        if type_name == "binary":
+            return f"case when not {self.matches(text, _NOT_UTF8)} then {text} end"
+        return text if re.search(_HOLDS_TEXT, type_name) else None
+
+    def matches(self, text: str, pattern: str) -> str:
+        return f"({text} rlike {self.literal(pattern)})"
+
+    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        with _executor_errors():
+            stream: Iterator[Sequence[Any]] = self.connection.sql(sql).toLocalIterator()
+            while records := list(map(tuple, islice(stream, BATCH_ROWS))):
+                yield records
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         texts, cells = list[str](), list[str]()

@@ -1,0 +1,52 @@
+"""Takes the shapes of the columns in an engine from their first rows. The query runs once, and may stop early."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape, ShapeType
+from comity.steps.engines.port import Engine, Kind
+
+_AS_TEXTS: Final[dict[Kind, ShapeType]] = {
+    "text": "text",
+    "time": "time",
+    "zoned": "time",
+    "nested": "nested",
+}
+"""These families travel as texts. Drivers fail on some of their values, such as an infinite date."""
+_NUMBERS: Final[dict[Kind, ShapeType]] = {"whole": "whole", "fraction": "fraction"}
+
+
+def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnShape]:
+    """The shapes of some columns, named as the engine spells them.
+
+    Raises:
+        EngineFailedError: the query fails. The error shows no value.
+    """
+    if not names:
+        return []
+    with engine.shielded("the sample of the rows has failed", hides=True):
+        types = engine.columns(rows)
+        kinds: list[Kind] = [engine.kind(types[name]) for name in names]
+        values = (f"comity_rows.{engine.quote(name)}" for name in names)
+        listed = ", ".join(
+            f"{engine.cast(value, 'text') if kind in _AS_TEXTS else value} as c{place}"
+            for place, (value, kind) in enumerate(zip(values, kinds, strict=True))
+        )
+        records = engine.run(f"select {listed} from {rows} comity_rows limit {SHAPE_ROWS}")
+    return [
+        _shape(name, [record[place] for record in records], kinds[place]) for place, name in enumerate(names)
+    ]
+
+
+def _shape(name: str, cells: list[Any], kind: Kind) -> ColumnShape:
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.column_shapes import shape_of
+
+    known = _AS_TEXTS.get(kind) or _NUMBERS.get(kind)
+    with suppress(Exception):
+        return shape_of(name, pa.array(cells, pa.string() if kind in _AS_TEXTS else None), known)
+    texts = [str(cell) for cell in cells if cell is not None]
+    return ColumnShape(name, "other", len(texts), len(set(texts)))

@@ -1,0 +1,49 @@
+"""Searches the rows in an engine for contact and account data. One scan picks candidates, which Python checks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from comity.node.client.column_forms import ContactKind
+from comity.steps.engines.port import Engine
+from comity.steps.tables.contact_texts import ANY_CANDIDATE
+
+
+def contacts_in(
+    engine: Engine, rows: str, names: Sequence[str], harmless: Collection[str] = ()
+) -> dict[str, dict[ContactKind, int]] | None:
+    """The findings of `ContactSearch` for each column that has some; None if the adapter cannot search.
+
+    Args:
+        names: columns of the rows, as the engine spells them.
+
+    Raises:
+        EngineFailedError: the query fails. The error shows no value.
+    """
+    if not engine.can_search:
+        return None
+    with engine.shielded("the search of values has failed", hides=True):
+        types = engine.columns(rows)
+        texts = {name: engine.as_text(f"comity_rows.{engine.quote(name)}", types[name]) for name in names}
+        searched = {name: text for name, text in texts.items() if text}
+        if not searched:
+            return {}
+        from comity.steps.tables.contact_values import ContactSearch
+
+        searches = {name: ContactSearch(harmless) for name in searched}
+        for batch in engine.text_batches(_candidates(engine, rows, list(searched.values()))):
+            for search, cells in zip(searches.values(), batch, strict=True):
+                search.add(cells)
+    return {name: findings for name, search in searches.items() if (findings := search.findings())}
+
+
+def _candidates(engine: Engine, rows: str, texts: Sequence[str]) -> str:
+    """A query with a column for each text. Cells that are no candidates are null, and stay in the engine."""
+    conditions = [engine.matches(text, ANY_CANDIDATE) for text in texts]
+    if len(texts) > 1:
+        texts = [
+            f"case when {condition} then {text} end"
+            for condition, text in zip(conditions, texts, strict=True)
+        ]
+    listed = ", ".join(f"{text} as c{place}" for place, text in enumerate(texts))
+    return f"select {listed} from {rows} comity_rows where {' or '.join(conditions)}"

@@ -1,0 +1,161 @@
+"""Takes the shapes of a table's columns from a sample of its rows. Importing this module imports pandas and pyarrow."""
+
+from __future__ import annotations
+
+import math
+import re
+import statistics
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Any, Final
+
+import numpy as np
+
+from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape, ShapeType
+from comity.steps.tables.arrow import is_reader, pa, pc, without_views
+from comity.steps.tables.column_values import Column, columns_computed, columns_in_memory
+from comity.steps.tables.contact_values import kind_in
+from comity.steps.tables.parquet_batches import ParquetTable
+from comity.steps.tables.seen_tables import columns_in
+
+_UUID: Final = pa.binary(16)
+_YEAR: Final = re.compile(r"[0-9]{4}-")
+_EXTENSIONS: Final[dict[str, ShapeType]] = {
+    "arrow.json": "nested",
+    "arrow.uuid": "text",
+    "pandas.period": "time",
+}
+
+
+class _Sample:
+    """Every n-th filled cell of a column that comes in batches. The step doubles whenever the sample is too large."""
+
+    def __init__(self) -> None:
+        self.parts: list[Any] = []
+        self._step, self._cells = 1, 0
+
+    def add(self, cells: Any) -> None:
+        filled = _plain(cells).drop_null()
+        first, self._cells = self._cells, self._cells + len(filled)
+        while self._cells > self._step * SHAPE_ROWS:
+            self._step *= 2
+            self._halve()
+        self.parts.append(filled.take(np.arange(-first % self._step, len(filled), self._step)))
+
+    def _halve(self) -> None:
+        before = 0
+        for place, part in enumerate(self.parts):
+            self.parts[place] = part.take(np.arange(before % 2, len(part), 2))
+            before += len(part)
+
+    def whole(self) -> Any:
+        """Raises if the parts have no common type."""
+        tables = [pa.table({"": part}) for part in self.parts]
+        return pa.concat_tables(tables, promote_options="permissive").column(0)
+
+
+def shapes_in(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:
+    """The shapes of the columns of a table, or of those in `names`. A column that cannot be read has the type `other`.
+
+    A lazy table is computed once more. A reader of Arrow is left unread. A relation of DuckDB over such a reader is
+    used up, so pass the first result of `read_twice`.
+    """
+    samples: dict[str, _Sample] = {}
+    unreadable = set[str]()
+    with suppress(Exception):
+        listed = value.columns if isinstance(value, ParquetTable) else columns_in(value)
+        samples = {name: _Sample() for name in listed or ()}
+    with suppress(Exception):
+        for column in _columns(value, names):
+            sample = samples.setdefault(column.name, _Sample())
+            if names is None or column.name in names:
+                try:
+                    sample.add(column.read())
+                except Exception:  # noqa: BLE001  # a value's own class may raise anything
+                    unreadable.add(column.name)
+    shapes = {name: ColumnShape(name, "other", 0, 0) for name in samples if names is None or name in names}
+    for name in shapes.keys() - unreadable:
+        with suppress(Exception):
+            shapes[name] = shape_of(name, samples[name].whole())
+    return list(shapes.values())
+
+
+def _columns(value: Any, names: Collection[str] | None) -> Iterator[Column]:
+    if isinstance(value, ParquetTable):
+        chosen = [name for name in value.columns if names is None or name in names]
+        for table in chain([value.schema.empty_table()], value.rows_of(chosen)):
+            yield from columns_in_memory(table)
+    elif is_reader(value):
+        yield from columns_in_memory(value.schema.empty_table())
+    else:
+        yield from columns_computed(value)
+
+
+def _plain(cells: Any) -> Any:
+    """A column without views and dictionaries. Only its values count, not the unused labels of a dictionary."""
+    cells = without_views(pa.table({"": cells})).column(0)
+    if pa.types.is_dictionary(cells.type):
+        return pa.chunked_array([chunk.dictionary_decode() for chunk in cells.chunks], cells.type.value_type)
+    return cells
+
+
+def shape_of(name: str, sample: Any, known: ShapeType | None = None) -> ColumnShape:
+    """The shape of some cells in Arrow. `known` is their type if an engine has given them as texts."""
+    cells = sample.drop_null()
+    kind = known or _type_of(cells.type)
+    if kind in ("whole", "fraction"):
+        return _shape_of_numbers(name, cells, kind)
+    if kind == "text":
+        cells = _without_empty(cells)
+    try:
+        distinct = len(pc.unique(cells))
+    except pa.ArrowException:
+        distinct = len(set(map(repr, cells.to_pylist())))
+    if kind == "time":
+        return ColumnShape(name, kind, len(cells), distinct, years=_years(cells))
+    return ColumnShape(name, kind, len(cells), distinct, contact=kind_in([cells]) or "")
+
+
+def _type_of(kind: Any) -> ShapeType:
+    if isinstance(kind, pa.BaseExtensionType):
+        return _EXTENSIONS.get(kind.extension_name, "other")
+    tests: dict[ShapeType, tuple[Any, ...]] = {
+        "text": (pa.types.is_string, pa.types.is_large_string, _UUID.equals),
+        "whole": (pa.types.is_integer,),
+        "fraction": (pa.types.is_floating, pa.types.is_decimal),
+        "time": (pa.types.is_temporal,),
+        "boolean": (pa.types.is_boolean,),
+        "nested": (pa.types.is_nested,),
+    }
+    for name, questions in tests.items():
+        if any(question(kind) for question in questions):
+            return name
+    return "other"
+
+
+def _without_empty(texts: Any) -> Any:
+    """An empty text stands for a missing value. It would make a sparse column of names look repetitive."""
+    if isinstance(texts.type, pa.BaseExtensionType):
+        return texts
+    return texts.filter(pc.not_equal(pc.binary_length(texts), 0))
+
+
+def _shape_of_numbers(name: str, cells: Any, kind: ShapeType) -> ColumnShape:
+    numbers: list[float] = [number for number in cells.to_pylist() if math.isfinite(number)]
+    if not numbers:
+        return ColumnShape(name, kind, 0, 0)
+    # pandas keeps whole numbers as fractions if one is missing.
+    if any(number != int(number) for number in numbers):
+        return ColumnShape(name, "fraction", len(numbers), len(set(numbers)))
+    median = int(statistics.median_high(map(abs, numbers)))
+    return ColumnShape(name, "whole", len(numbers), len(set(numbers)), digits=len(str(median)))
+
+
+def _years(cells: Any) -> int:
+    if pa.types.is_date(cells.type) or pa.types.is_timestamp(cells.type):
+        years = pc.year(cells).to_pylist()
+    else:
+        years = [int(text[:4]) for text in cells.to_pylist() if _YEAR.match(str(text))]
+    years.sort()
+    return int(years[-1 - len(years) // 10] - years[len(years) // 10]) if years else 0

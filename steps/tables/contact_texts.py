@@ -1,0 +1,176 @@
+"""Finds e-mail addresses, IBANs and international telephone numbers in text, and has the patterns that pick such rows.
+
+The libraries are imported only for a candidate. Each finder yields its values as `compared` spells them.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from string import ascii_uppercase
+from typing import Any, Final
+
+from comity.node.client.column_forms import ContactKind
+
+_WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[nrt]|\\u....)"
+CANDIDATES: Final[Mapping[ContactKind, str]] = {
+    "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
+    "telephone numbers": r"(\+|\\u002[bB])[(]?[1-9]([^0-9A-Za-z]{0,3}[0-9]){8}",
+    "IBANs": _WORD_START + "[A-Za-z]{2}[0-9]{2}([^!-~]{0,2}[0-9A-Za-z]){11}",
+    "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{10}|(-|[^!-~]{1,2})[0-9]{4,6}(-|[^!-~]{1,2})[0-9]{4})",
+}
+"""Each row with a finding matches the pattern of its kind. RE2, Java, PostgreSQL and Snowflake read them alike."""
+ANY_CANDIDATE: Final = "|".join(CANDIDATES.values())
+
+_ESCAPE: Final = re.compile(r"\\\\*(u[0-9a-fA-F]{4}|[nrt])")
+"""An escape of JSON. JSON within JSON has several backslashes."""
+_NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
+
+_AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
+_BEFORE_AT: Final = re.compile(r"@([\w.%+'-]{0,64})")
+"""For the reversed text: a pattern is fast only if it begins with a fixed sign. The lengths are those of RFC 5321."""
+_DOMAIN: Final = re.compile(r"(?!v?\d+\.\d|[\d.]+x\.)(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)")
+"""No version, as in `pkg@1.2.3-rc.final`, and no scale of a picture, as in `logo@2x.png`."""
+_FILE_ENDINGS: Final = re.compile(
+    r"png|jpe?g|gif|svg|webp|avif|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
+)
+"""No top-level domain has one of these names."""
+
+_TELEPHONE: Final = re.compile(
+    r"\+(?<![0-9A-Za-z]\+)(?![0-9]{1,10},[0-9])\(?([1-9][0-9]{0,3}"
+    r"(?:(?: ?[0-9]{1,4}(?=\.))?(?:\.[0-9]{1,4}){2,6}(?![0-9])"
+    r"|(?:[ ()/-]{0,3}[0-9]){5,20}+(?!\.[0-9]|[A-Za-wyz])))"
+)
+"""Groups with dots, or with other separators. A single dot makes a fraction, and so does a comma after a few
+digits. An `x` begins an extension."""
+_AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
+_TELEPHONE_DIGITS: Final = range(9, 17)
+"""E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare, and look like amounts."""
+_AMOUNT_DIGITS_MAX: Final = 9
+"""A signed number below a billion is taken for an amount."""
+
+_IBAN: Final = re.compile(r"\b[A-Za-z]{2}(?!0[01]|99)[0-9]{2}(?=((?: ?[0-9A-Za-z]){11,31}))", re.ASCII)
+"""Check digits lie between 02 and 98."""
+_HEX: Final = re.compile(r"[0-9A-F]+")
+_AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
+_IBAN_MODULUS: Final = 97
+
+
+def compared(value: str) -> str:
+    """A value as it is counted, and as `harmless` exempts it."""
+    return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
+
+
+def unescaped(text: str) -> str:
+    """A text without the escapes of JSON, and with plain spaces and `@`."""
+    if "\\" in text:
+        text = _ESCAPE.sub(lambda match: chr(int(match[1][1:] or "0a", 16)), text)
+    return text.replace("%40", "@").replace("\xa0", " ")
+
+
+def _addresses(text: str) -> Iterator[str]:
+    names = reversed(_BEFORE_AT.findall(text[::-1]))
+    domain_in = cache(_domain_in)
+    for backwards, after in zip(names, _AFTER_AT.findall(text), strict=True):
+        if not (domain := domain_in(after)):
+            continue
+        if name := backwards[::-1].lstrip(".'-"):
+            yield f"{name}@{domain}".lower()
+
+
+def _domain_in(text: str) -> str:
+    if not (match := _DOMAIN.match(text)):
+        return ""
+    return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
+
+
+def _telephone_numbers(text: str) -> Iterator[str]:
+    for written in dict.fromkeys(_TELEPHONE.findall(text)):
+        groups = re.findall("[0-9]+", written.replace("(0)", " "))
+        is_amount = bool(_AMOUNT.fullmatch(written))
+        # Another number may follow the telephone number.
+        starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
+        numbers = [digits for digits in starts if _is_possible(digits[:4], len(digits))]
+        if is_amount:
+            numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX]
+        valid = next(filter(_is_assigned, numbers), None)
+        if valid:
+            yield valid
+        elif numbers and not is_amount and groups[0] == str(_parsed(numbers[0]).country_code):
+            # The country code stands apart, as people write it. The range may be newer than the library.
+            yield numbers[0]
+
+
+def _parsed(digits: str) -> Any:
+    import phonenumbers
+
+    try:
+        return phonenumbers.parse(f"+{digits}")
+    except phonenumbers.NumberParseException:
+        return phonenumbers.PhoneNumber(0, 0)
+
+
+@cache
+def _is_possible(start: str, digits: int) -> bool:
+    """Whether a country has numbers of this length. The cache holds no more than the first digits."""
+    if digits not in _TELEPHONE_DIGITS:
+        return False
+    import phonenumbers
+
+    reason = phonenumbers.is_possible_number_with_reason(_parsed(start.ljust(digits, "5")))
+    return reason == phonenumbers.ValidationResult.IS_POSSIBLE
+
+
+def _is_assigned(digits: str) -> bool:
+    import phonenumbers
+
+    return phonenumbers.is_valid_number(_parsed(digits))
+
+
+def _ibans(text: str) -> Iterator[str]:
+    is_iban = cache(_is_iban)
+    for match in _IBAN.finditer(text.replace("_", "\n")):
+        if not (length := _iban_length(match[0][:2])):
+            continue
+        words, number = iter(match[1].split()), match[0]
+        while len(number) < length and (word := next(words, "")):
+            number += word
+        if len(number) == length and is_iban(number.upper()):
+            yield number.lower()
+
+
+@cache
+def _iban_length(country: str) -> int:
+    """The length of a country's IBANs; 0 if it has none."""
+    registry = importlib.import_module("stdnum.numdb").get("iban")
+    parts = re.findall("[0-9]+", registry.info(country.upper())[0][1].get("bban", ""))
+    return len("DE00") + sum(map(int, parts)) if parts else 0
+
+
+def _is_iban(number: str) -> bool:
+    """One random id in 97 has the right check digits. So ids of letters, and hexadecimal ids, need more evidence."""
+    # The library takes fifty times as long to reject a number.
+    if int((number[4:] + number[:4]).translate(_AS_DIGITS)) % _IBAN_MODULUS != 1:
+        return False
+    if 2 * sum(map(str.isdigit, number)) < len(number):
+        return False
+    library = importlib.import_module("stdnum.iban")
+    if not library.is_valid(number, check_country=False):
+        return False
+    if not _HEX.fullmatch(number):
+        return True
+    try:
+        library.validate(number)
+    except ValueError as error:
+        # The national check digits count. The library's list of banks may be out of date.
+        return not isinstance(error, library.InvalidChecksum)
+    return number[2:].isdigit()
+
+
+FINDERS: Final[Mapping[ContactKind, Callable[[str], Iterator[str]]]] = {
+    "e-mail addresses": _addresses,
+    "telephone numbers": _telephone_numbers,
+    "IBANs": _ibans,
+}

@@ -1,0 +1,134 @@
+"""The search of values and the shapes of columns are the same in every engine as in memory."""
+
+import sqlite3
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing, contextmanager
+
+import pytest
+
+from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape
+from comity.steps.engines.adapters.generic_dbapi import Other
+from comity.steps.engines.column_shapes import shapes_in
+from comity.steps.engines.connections import connected
+from comity.steps.engines.contact_search import contacts_in
+from comity.steps.engines.port import EngineFailedError
+from contact_cases import CLEAN, FINDINGS, MAIL
+from engine_contract import ENGINES, in_every_engine
+from warehouses import warehouse_of
+
+HOLDERS = {
+    "duckdb": (
+        "[{0}]",
+        "to_json({0})",
+        "cast({0} as enum('ada@mail.example'))",
+        "encode({0})",
+        "{{'a': {0}}}",
+    ),
+    "postgresql": (
+        "array[{0}]",
+        "to_jsonb({0}::text)",
+        "{0}::{{s}}.label",
+        "array[{0}::{{s}}.label]",
+        "{0}::bytea",
+    ),
+    "spark": ("array({0})", "map('a', {0})", "cast({0} as binary)"),
+    "snowflake": ("[{0}]::array", "object_construct('a', {0})"),
+}
+"""The types that hold a text."""
+
+
+@pytest.fixture
+def warehouse(request):
+    return warehouse_of(request.param)
+
+
+@contextmanager
+def engine_of(warehouse):
+    with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
+        yield engine
+
+
+def rows_of(engine, **columns):
+    """A query with columns of expressions."""
+    names = list(map(engine.quote, columns))
+    rows = (zip(row, names, strict=True) for row in zip(*columns.values(), strict=True))
+    return "({})".format(" union all ".join("select " + ", ".join(map(" as ".join, row)) for row in rows))
+
+
+@in_every_engine
+def test_findings_are_those_in_memory(warehouse):
+    with engine_of(warehouse) as engine:
+        texts, clean = (
+            list(map(engine.literal, cases)) for cases in (FINDINGS, (CLEAN * 2)[: len(FINDINGS)])
+        )
+        rows = rows_of(engine, text=texts, clean=clean, unasked=texts, n=["4111111111111111"] * len(texts))
+        counts = Counter(FINDINGS.values())
+        assert contacts_in(engine, rows, ["n", "clean", "text"]) == {"text": counts}
+        counts[MAIL] -= 1
+        assert contacts_in(engine, rows, ["text"], ["Ada@mail.example"]) == {"text": counts}
+        assert contacts_in(engine, rows, ["n"]) == {}
+
+
+@in_every_engine
+def test_every_type_with_text_is_searched(warehouse):
+    spelling = ENGINES[warehouse.dialect]
+    warehouse.run(spelling.prepare)
+    if warehouse.dialect == "postgresql":
+        warehouse.run("create type {s}.label as enum ('ada@mail.example')")
+    forms = (*HOLDERS[warehouse.dialect], spelling.any_case.replace("{s}", "{{s}}"))
+    columns = {f"c {n}": [form.format("'ada@mail.example'")] for n, form in enumerate(forms)}
+    with engine_of(warehouse) as engine:
+        rows = rows_of(engine, **columns).replace("{s}", warehouse.schema)
+        assert contacts_in(engine, rows, list(columns)) == {name: {MAIL: 1} for name in columns}
+
+
+@in_every_engine
+def test_shapes_are_those_in_memory(warehouse):
+    columns = {
+        "email": ["'ada@mail.example'", "''", "null"],
+        "account": ["1000000001", "1000000002", "1000000002"],
+        "price": ["1.5", "2.5", "null"],
+        "born": ["date '1950-01-01'", "date '1990-01-01'", "null"],
+        "paid": ["true", "false", "true"],
+        "fields": [ENGINES[warehouse.dialect].nested[0]] * 3,
+    }
+    with engine_of(warehouse) as engine:
+        assert shapes_in(engine, rows_of(engine, **columns), list(columns)) == [
+            ColumnShape("email", "text", 1, 1, contact=MAIL),
+            ColumnShape("account", "whole", 3, 2, digits=10),
+            ColumnShape("price", "fraction", 2, 2),
+            ColumnShape("born", "time", 2, 2, years=40),
+            ColumnShape("paid", "boolean", 3, 2),
+            ColumnShape("fields", "nested", 3, 1),
+        ]
+
+
+@pytest.mark.parametrize("warehouse", ["duckdb"], indirect=True)
+def test_a_sample_is_bounded_and_an_error_shows_no_value(warehouse):
+    with engine_of(warehouse) as engine:
+        assert shapes_in(engine, "(from range(1000000000000) t(n))", ["n"])[0].rows == SHAPE_ROWS
+        assert shapes_in(engine, "(select 'a' as t limit 0)", ["t"]) == [ColumnShape("t", "text", 0, 0)]
+    for function in (contacts_in, shapes_in):
+        with pytest.raises(EngineFailedError) as raised, engine_of(warehouse) as engine:
+            function(engine, "(select ('secret' || range)::int::text as t from range(3))", ["t"])
+        assert "secret" not in str(raised.value)
+
+
+def test_another_engine_has_shapes_and_no_search():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        engine, rows = Other(connection), "(select 'ada@mail.example' as t)"
+        assert contacts_in(engine, rows, ["t"]) is None
+        assert shapes_in(engine, rows, ["t"]) == [ColumnShape("t", "text", 1, 1, contact=MAIL)]
+
+
+@pytest.mark.slow
+def test_a_table_without_text_imports_no_arrow():
+    program = (
+        "import sys, duckdb; from comity.steps.engines.adapters.duckdb import DuckDB;"
+        "from comity.steps.engines.contact_search import contacts_in;"
+        "assert contacts_in(DuckDB(duckdb.connect()), '(select 1 as n)', ['n']) == {};"
+        "assert not {'pandas', 'pyarrow'} & {*sys.modules}"
+    )
+    subprocess.run([sys.executable, "-P", "-c", program], check=True)

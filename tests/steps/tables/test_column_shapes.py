@@ -1,0 +1,97 @@
+"""The shapes of the columns of tables in memory."""
+
+import io
+import uuid
+from datetime import date
+from decimal import Decimal
+
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape
+from comity.steps.tables.column_shapes import shapes_in
+from comity.steps.tables.parquet_batches import ParquetTable
+
+ROWS = range(100)
+TABLE = pa.table(
+    {
+        "email": [f"p{n}@mail.example" for n in ROWS],
+        "ward": pa.array(["north", "south", "", None] * 25).dictionary_encode(),
+        "account": [10**9 + n if n else None for n in ROWS],
+        "price": [Decimal(n) / 4 for n in ROWS],
+        "born": [date(1920 + n, 1, 1) for n in ROWS],
+        "paid": [n > 9 for n in ROWS],
+        "tags": [["a"]] * 100,
+    }
+)
+EXPECTED = [
+    ColumnShape("email", "text", 100, 100, contact="e-mail addresses"),
+    ColumnShape("ward", "text", 50, 2),
+    ColumnShape("account", "whole", 99, 99, digits=10),
+    ColumnShape("price", "fraction", 100, 100),
+    ColumnShape("born", "time", 100, 100, years=79),
+    ColumnShape("paid", "boolean", 100, 2),
+    ColumnShape("tags", "nested", 100, 1),
+]
+
+
+def in_parquet(table):
+    pq.write_table(table, file := io.BytesIO())
+    return ParquetTable(file.getvalue())
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pa.table,
+        pa.Table.to_pandas,
+        pa.Table.to_pylist,
+        pl.DataFrame,
+        pl.LazyFrame,
+        in_parquet,
+        lambda table: duckdb.connect().from_arrow(table),
+        lambda table: {"first": table[:1].to_pandas(), "second": table[1:].to_pandas()},
+    ],
+)
+def test_every_kind_of_table_has_the_same_shapes(kind):
+    assert shapes_in(kind(TABLE)) == EXPECTED
+    assert shapes_in(kind(TABLE), {"ward", "absent"}) == EXPECTED[1:2]
+
+
+def test_shapes_in_words():
+    assert [shape.in_words() for shape in EXPECTED[:3]] == [
+        "text with e-mail addresses, nearly all distinct",
+        "text, 2 different values in 50 rows",
+        "whole numbers of 10 digits, nearly all distinct",
+    ]
+
+
+@pytest.mark.parametrize("kind", [pa.table, in_parquet])
+def test_the_sample_is_bounded_and_spread(kind):
+    (shape,) = shapes_in(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
+    assert SHAPE_ROWS / 2 <= shape.rows <= SHAPE_ROWS
+    assert shape.distinct == 151
+
+
+def test_a_reader_keeps_its_rows():
+    reader = TABLE.to_reader()
+    assert [(shape.name, shape.rows) for shape in shapes_in(reader)] == [
+        (name, 0) for name in TABLE.schema.names
+    ]
+    assert reader.read_all() == TABLE
+
+
+def test_odd_data_raises_nothing():
+    class Odd:
+        def __str__(self):
+            raise RuntimeError
+
+    frame = pd.DataFrame({"odd": [Odd()], "id": [uuid.UUID(int=1)], "none": [None], "nan": [float("nan")]})
+    assert [shape.type for shape in shapes_in(frame)] == ["other", "text", "other", "fraction"]
+    assert shapes_in(object()) == shapes_in(None) == []
+    failing = pl.LazyFrame({"a": ["x"]}).cast(pl.Int64)
+    assert shapes_in(failing) == [ColumnShape("a", "other", 0, 0)]

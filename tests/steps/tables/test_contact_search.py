@@ -1,0 +1,140 @@
+"""The search of a column's values for addresses and numbers."""
+
+import random
+import string
+import subprocess
+import sys
+from collections import Counter
+
+import pyarrow as pa
+import pytest
+from stdnum import luhn
+
+from comity.node.client.column_forms import FINDINGS_MAX
+from comity.steps.tables.contact_values import ContactSearch, contact_columns
+from contact_cases import CARD, CLEAN, FINDINGS, IBAN, MAIL, PHONE
+
+
+def findings(*batches, harmless=()):
+    search = ContactSearch(harmless)
+    for batch in batches:
+        search.add(pa.array(batch) if isinstance(batch, list) else batch)
+    return search.findings()
+
+
+def ids(count, length, signs=string.digits, start=""):
+    chance = random.Random(length)
+    return [start + "".join(chance.choices(signs, k=length)) for _ in range(count)]
+
+
+def cards(count):
+    return [number + luhn.calc_check_digit(number) for number in ids(count, 13, start="51")]
+
+
+@pytest.mark.parametrize("text", FINDINGS)
+def test_a_value_is_found(text):
+    assert findings([None, "a remark", text, text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n")]) == {
+        FINDINGS[text]: 1
+    }
+
+
+@pytest.mark.parametrize("text", CLEAN)
+def test_a_similar_value_is_clean(text):
+    assert findings([text]) == {}
+
+
+def test_rows_do_not_run_together():
+    assert findings([*CLEAN, *FINDINGS]) == Counter(FINDINGS.values())
+
+
+TEXTS = pa.array(["nothing", None, "to ada@mail.example"])
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        *(TEXTS.cast(kind) for kind in (pa.large_string(), pa.string_view(), pa.binary(), pa.binary_view())),
+        TEXTS.dictionary_encode(),
+        pa.chunked_array([TEXTS[:1], TEXTS[1:]]),
+        pa.array([None, TEXTS.to_pylist()]),
+        pa.array([{"n": 4111111111111111, "to": ["ada@mail.example"]}]),
+        pa.array([[("ada@mail.example", 1)]], pa.map_(pa.string(), pa.int8())),
+        pa.array([b"\xff\x00bo@mail.example", b"ada@mail.example"]),
+        pa.array([b"ada@mail.example"], pa.binary(16)),
+        pa.RunEndEncodedArray.from_arrays([1, 2, 9], TEXTS),
+        pa.UnionArray.from_sparse(pa.array([0, 0, 1], pa.int8()), [pa.array([1, 2, 3]), TEXTS]),
+    ],
+    ids=lambda column: str(column.type),
+)
+def test_text_is_searched_in_every_type(column):
+    assert findings(column) == {MAIL: 1}
+
+
+def test_numbers_and_unused_labels_are_not_searched():
+    assert findings([4111111111111111], [None], [True], TEXTS.dictionary_encode()[:1], TEXTS[:0]) == {}
+
+
+def test_harmless_exempts_single_values():
+    rows = ["Ask HELP@shop.example.", "+49 (0)30 123456-0", "de89370400440532013000", "4111-1111-1111-1111"]
+    harmless = ["help@Shop.example", "+49301234560", "DE89 3704 0044 0532 0130 00", "4111 1111 1111 1111"]
+    assert findings(rows) == {MAIL: 1, PHONE: 1, IBAN: 1, CARD: 1}
+    assert findings(rows, harmless=harmless) == {}
+    assert findings(["help@shop.example or self.help@shop.example"], harmless=harmless) == {MAIL: 1}
+
+
+@pytest.mark.parametrize("count", [12, 100, 6_000])
+def test_cards_count_by_their_share(count):
+    orders = ids(count, 15, start="4")
+    assert findings(orders) == {}
+    assert findings(orders, ["card 4111 1111 1111 1111"]) == {CARD: 1}
+    assert findings(cards(count)) == {CARD: min(count, FINDINGS_MAX)}
+    assert findings(orders, cards(count)) == findings(cards(count), orders) != {}
+
+
+def test_a_repeated_order_number_counts_once():
+    assert findings(["4111111111111111"] * 500, ids(30, 16)) == {}
+
+
+def test_times_and_eans_hide_no_card():
+    others = [*ids(99, 14, start="17"), *ids(99, 10, start="2024"), *ids(99, 12, start="4")]
+    assert findings(others, ["4111111111111111"]) == {CARD: 1}
+
+
+def test_the_count_stops_and_other_kinds_are_still_found():
+    addresses = [f"p{n}@mail.example" for n in range(2 * FINDINGS_MAX)]
+    assert findings(addresses, ["+49 171 5550000"]) == {MAIL: FINDINGS_MAX, PHONE: 1}
+
+
+@pytest.mark.slow
+def test_false_candidates_hide_no_finding():
+    false = [f"p{n}@2x.png DE00{n:018} +999 {n:09}" for n in range(40_000)]
+    true = "ada@mail.example DE89370400440532013000 +49 171 5550000"
+    assert findings([*false, true]) == {MAIL: 1, IBAN: 1, PHONE: 1}
+
+
+@pytest.mark.parametrize(
+    ("start", "length", "signs"),
+    [
+        ("ad1234567890", 12, "0123456789abcdef"),
+        ("ro12abcd", 16, string.ascii_lowercase + "01234"),
+        ("be", 14, "0123456789"),
+    ],
+)
+def test_random_ids_are_no_ibans(start, length, signs):
+    assert findings(ids(500, length, signs, start)) == {}
+
+
+def test_the_advice_of_audit_mode_reads_all_rows():
+    remarks = [f"remark {n}" for n in range(5_000)]
+    remarks[1] = "paid with 4111 1111 1111 1111"
+    assert contact_columns(pa.table({"remark": remarks, "logo": ["logo@2x.png"] * 5_000})) == {"remark": CARD}
+
+
+@pytest.mark.slow
+def test_clean_text_imports_no_library():
+    program = (
+        "import sys, pyarrow; from comity.steps.tables.contact_values import ContactSearch; s = ContactSearch();"
+        "s.add(pyarrow.array(['a', 'a@b.example'])); s.findings();"
+        "assert not {'stdnum', 'phonenumbers'} & {*sys.modules}"
+    )
+    subprocess.run([sys.executable, "-P", "-c", program], check=True)
