@@ -6,7 +6,6 @@ variables.
 
 from __future__ import annotations
 
-import hashlib
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -58,9 +57,12 @@ class ObjectStore:
         until(try_create, READY_S, "the object store")
 
     def holds(self, name: str, data: bytes) -> bool:
-        """Whether the bucket has these bytes under the name of a copy."""
-        files, path = self._files(), f"{BUCKET}/{name}.versions/{hashlib.sha256(data).hexdigest()}"
-        return bool(files.exists(path) and files.cat_file(path) == data)
+        """Whether the bucket has these bytes as a version of a copy.
+
+        A version's name is its salted digest, which the bytes alone do not give.
+        """
+        files = self._files()
+        return any(files.cat_file(path) == data for path in files.find(f"{BUCKET}/{name}.versions/"))
 
     def _files(self) -> Any:
         import s3fs

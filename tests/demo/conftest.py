@@ -1,11 +1,12 @@
 """The demo is a program beside the package: its folder is put on the path for its own tests alone.
 
-With COMITY_THOROUGH=1 the whole story is run once. It is served for the test that joins it, and the test that looks at
-what it says ends it. These tests name the `xdist_group` *demo*, so that one worker runs it.
+The whole story is run once. It is served for the test that joins it, and the test that looks at what it says ends it.
+These tests name the `xdist_group` *demo*, so that one worker runs it.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import shutil
 import sys
 import tempfile
@@ -30,10 +31,10 @@ def place() -> Iterator[Path]:
 
 
 @pytest.fixture(scope="session")
-def served(*, thorough: bool) -> Iterator[ServedDemo]:
+def served() -> Iterator[ServedDemo]:
     """Run the demo until everything was shown and its nodes are left running."""
-    if not thorough:
-        pytest.skip("the whole story takes minutes: COMITY_THOROUGH=1 tells it")
+    # Beside other tests, the story can come close to the time limit of one test. Each of its waits has its own limit.
+    faulthandler.cancel_dump_traceback_later()
     demo = ServedDemo.started()
     yield demo
     demo.remove()

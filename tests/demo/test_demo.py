@@ -1,4 +1,4 @@
-"""The demo of two organizations; the whole story of four with COMITY_THOROUGH=1; and both when they are interrupted."""
+"""The demos of two organizations and of a pooled query, the whole story of four, and demos that are interrupted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The SQL of the demo's operator fits today's store. Only COMITY_THOROUGH=1 runs the story around it."""
+"""The SQL of the demo's operator fits today's store. Only a slow test runs the story around it."""
 
 from __future__ import annotations
 
