@@ -57,6 +57,10 @@ from comity.steps.storage.disk.asset_folder import SIDECAR_ENDING
 
 FRAMES_MAX: Final = 6
 """Most frames of a traceback that are shown: the last ones, which are nearest to the error."""
+CAUSES_MAX: Final = 3
+"""Most causes of an error that are shown: the last ones of the chain, with which the failure began."""
+_NO_MANIFEST: Final = "DagsterDbtManifestNotFoundError"
+"""The error is known by its name, because `dagster_dbt` need not be installed."""
 _OWN_VARIABLES: Final = ("COMITY_", "DAGSTER_HOME")
 """Variables of the trial, which a project does not change."""
 LISTED_MAX: Final = 1_000
@@ -327,14 +331,33 @@ def _end_with_input(parent: int, asked: threading.Event) -> None:
 def shown_traceback(exc: BaseException) -> list[str]:
     """The last frames of a traceback that are in the project's own files, and the error itself.
 
-    If Dagster has wrapped an error of the project, the error of the project is shown.
+    If Dagster has wrapped an error of the project, the error of the project is shown. The errors that have caused it
+    follow, because the error of a component names only the component's file.
     """
-    frames = _project_frames(exc)
-    while not frames and exc.__cause__ is not None:
-        exc = exc.__cause__
-        frames = _project_frames(exc)
-    lines = traceback.format_list(frames[-FRAMES_MAX:]) + traceback.format_exception_only(exc)
-    return [line for text in lines for line in text.rstrip("\n").split("\n")]
+    chain = _error_chain(exc)
+    while len(chain) > 1 and not _project_frames(chain[0]):
+        del chain[0]
+    lines = _error_lines(chain[0])
+    for cause in chain[1:][-CAUSES_MAX:]:
+        lines += ["Caused by:", *_error_lines(cause)]
+    if any(type(error).__name__ == _NO_MANIFEST for error in _error_chain(exc)):
+        lines.append(
+            "dbt's manifest is missing. Run `dbt parse` in the dbt project, and then this command again."
+        )
+    return lines
+
+
+def _error_chain(exc: BaseException) -> list[BaseException]:
+    """An error, its cause, the cause of that, and so on. `raise error from error` makes a circle, which ends here."""
+    chain = [exc]
+    while (cause := chain[-1].__cause__) is not None and not any(cause is error for error in chain):
+        chain.append(cause)
+    return chain
+
+
+def _error_lines(exc: BaseException) -> list[str]:
+    texts = traceback.format_list(_project_frames(exc)[-FRAMES_MAX:]) + traceback.format_exception_only(exc)
+    return [line for text in texts for line in text.rstrip("\n").split("\n")]
 
 
 def _project_frames(exc: BaseException) -> list[traceback.FrameSummary]:

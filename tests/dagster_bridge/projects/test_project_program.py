@@ -12,6 +12,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.projects.program import (
+    CAUSES_MAX,
     ProjectError,
     described,
     governed_project,
@@ -295,3 +296,36 @@ def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> No
     shown = [line for line in lines if line.strip().startswith("File") and "test_project_program" not in line]
     assert all(str(file) in line for line in shown)
     assert len(shown) == 2
+
+
+def test_a_traceback_has_the_last_causes_of_an_error() -> None:
+    errors = [ValueError(f"link {number}") for number in range(CAUSES_MAX + 3)]
+    # The chain is a circle.
+    for error, cause in zip(errors, [*errors[1:], errors[0]], strict=True):
+        error.__cause__ = cause
+    with pytest.raises(ValueError, match="link 0") as raised:
+        raise errors[0]
+    lines = shown_traceback(raised.value)
+    causes = [line for cause in errors[-CAUSES_MAX:] for line in ("Caused by:", f"ValueError: {cause}")]
+    assert lines[lines.index("ValueError: link 0") + 1 :] == causes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_missing_manifest_names_dbt_parse(node: FakeNode, tmp_path: Path, *, is_wrapped: bool) -> None:
+    """A component of Dagster wraps the error in one that names only the component's file."""
+    manifest = tmp_path / "target/manifest.json"
+    text = f"""
+from dagster_dbt import dbt_assets
+
+try:
+    @dbt_assets(manifest={str(manifest)!r})
+    def models(): ...
+except Exception as error:
+    {"raise RuntimeError('defs.yaml') from error" if is_wrapped else "raise"}
+"""
+    with pytest.raises(Exception, match=r"defs\.yaml" if is_wrapped else "manifest") as raised:
+        governed(node, tmp_path, file=written(tmp_path / "w.py", text))
+    *_, cause, advice = shown_traceback(raised.value)
+    assert f"{manifest} does not exist" in cause
+    assert "Run `dbt parse`" in advice
