@@ -8,7 +8,7 @@ from comity.moved_modules import MOVED
 
 
 def test_an_earlier_name_gives_the_present_module():
-    for old in MOVED.keys() - {"node.signing_hand", "node.client.sql"}:
+    for old in MOVED.keys() - {"node.client.sql"}:
         module = import_module(f"comity.{old}")
         assert module is import_module(f"comity.{MOVED[old]}")
         assert module.__spec__.name == f"comity.{MOVED[old]}"

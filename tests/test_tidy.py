@@ -116,7 +116,8 @@ def sleeps(nodes: Nodes) -> Iterator[str]:
 
 def vague_names(nodes: Nodes) -> Iterator[str]:
     for node in nodes:
-        if getattr(node, "name", "") in ("parsed", "copy_if_due"):  # their parameters are released
+        # Their parameters are released.
+        if getattr(node, "name", "") in ("parsed", "copy_if_due", "shown_intent"):
             continue
         for part in ast.walk(node) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else ():
             if getattr(part, "id", getattr(part, "arg", "")) in ("each", "said", "found"):

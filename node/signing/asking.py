@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, overload
 
 import msgspec
 
@@ -14,7 +14,9 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.node.client.plain_values import plain
 from comity.node.messages.escaping import is_visible
 from comity.node.messages.validation_errors import misfit
+from comity.node.signing import step_options
 from comity.node.signing.hand import BEFORE_S, body_of, credential_body, now
+from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
 from comity.protocol.bodies.governance import Credential, Revocation
 from comity.protocol.errors import ConfigError
@@ -26,14 +28,46 @@ from comity.protocol.writing.spelling import whole_pattern
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
 
+# Programs for earlier releases import these names from here.
+NO_CODE: Final = step_options.NO_CODE
+RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
+STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
+StepWords = step_options.StepOptions
+step_form = step_options.step_form
 
-def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails:
-    """An intent as the node shows it, with everything that is signed taken from the record itself.
+
+def intent_body(record: SignedRecord) -> Intent:
+    """The body of an intent.
 
     Raises:
         ConfigError: the record is not an intent.
     """
-    body = body_of(record, Intent, "an intent")
+    return body_of(record, Intent, "an intent")
+
+
+@overload
+def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+@overload
+def shown_intent(*, said: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+def shown_intent(
+    details: IntentDetails | None = None,
+    record: SignedRecord | None = None,
+    *,
+    said: IntentDetails | None = None,
+) -> IntentDetails:
+    """An intent as the node shows it, with everything that is signed taken from the record itself.
+
+    Args:
+        said: the name of `details` before Comity 0.4.0.
+
+    Raises:
+        ConfigError: the record is not an intent.
+    """
+    if details is None:
+        details, said = said, None
+    if details is None or record is None or said is not None:
+        raise TypeError("shown_intent() takes a record, and either `details` or `said`")
+    body = intent_body(record)
     return {
         **details,
         "intent": record.id.hex(),

@@ -28,6 +28,7 @@ from comity.node.home.signing_devices import Device, KeyName, key_place
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
+from comity.protocol.writing import spelling
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import Form
 from comity.protocol.writing.envelope import SignedRecord, decode_record
@@ -49,11 +50,18 @@ LOOK_EVERY_S: Final = 0.1
 """Seconds between two looks at a node that is starting."""
 PREFIX_MIN: Final = 6
 """The fewest digits of a shortened id."""
+DAY_S: Final = 86_400
+"""Programs for earlier releases import it from here."""
 
 
 def now() -> int:
     """Whole seconds since 1970, by this machine's clock."""
     return SystemClock().now()
+
+
+def whole_pattern(member: str, text: str) -> str:
+    """`spelling.whole_pattern`, as programs for earlier releases call it."""
+    return spelling.whole_pattern(text, member=member)
 
 
 def passphrase_from(file: Path | None) -> Passphrase:

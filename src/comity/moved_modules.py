@@ -237,23 +237,11 @@ class _PresentModule(Loader):
     def exec_module(self, module: ModuleType) -> None:
         old_name = module.__name__.removeprefix("comity.")
         present = importlib.import_module(f"comity.{MOVED[old_name]}")
-        if old_name == "node.signing_hand":
-            _fill_signing_hand(module, present)
-        elif hasattr(present, "__path__"):
+        if hasattr(present, "__path__"):
             # With the present path, Python would load the package's modules a second time.
             module.__path__ = []
         else:
             sys.modules[module.__name__] = present
-
-
-def _fill_signing_hand(module: ModuleType, present: ModuleType) -> None:
-    """This module had two more names, one of them with its arguments in another order."""
-
-    def whole_pattern(member: str, text: str) -> object:
-        return importlib.import_module("comity.protocol.writing.spelling").whole_pattern(text, member=member)
-
-    public = {name: value for name, value in vars(present).items() if not name.startswith("_")}
-    vars(module).update(public, DAY_S=86_400, whole_pattern=whole_pattern)
 
 
 def spec_of(name: str) -> ModuleSpec | None:

@@ -1,0 +1,86 @@
+"""A documented module without `__all__` keeps all public names that a release has defined in it, and their parameters.
+
+`surface.txt` has only the names of such a module that the manual shows. Programs import its other names, too.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import subprocess
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from comity.node import asking
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import RECORD_BYTES_MAX
+from specimens import specimens
+from surface import read
+
+ROOT = Path(__file__).parents[2]
+RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/surface.txt"))
+
+
+def git(*words: str) -> str:
+    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False).stdout
+
+
+def definitions(source: str) -> Iterator[tuple[str, list[str]]]:
+    """The names that a module defines, each with its parameters if it is a function."""
+    for node in ast.parse(source).body:
+        match node:
+            case ast.FunctionDef(name=name, args=arguments):
+                yield name, [parameter.arg for parameter in (*arguments.args, *arguments.kwonlyargs)]
+            case (
+                ast.ClassDef(name=name)
+                | ast.AnnAssign(target=ast.Name(id=name))
+                | ast.Assign(targets=[ast.Name(id=name)])
+            ):
+                yield name, []
+
+
+def lost_names(module_name: str, source: str) -> Iterator[str]:
+    module, defined = import_module(module_name), dict(definitions(source))
+    if "__all__" in defined:
+        return
+    for name, parameters in defined.items():
+        if name.startswith("_"):
+            continue
+        if not hasattr(module, name):
+            yield f"{module_name}.{name}"
+        elif parameters:
+            present = inspect.signature(getattr(module, name)).parameters
+            yield from (f"{module_name}.{name}({old}=)" for old in parameters if old not in present)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
+def test_a_documented_module_keeps_its_names(release: Path) -> None:
+    if not git("ls-tree", release.name):
+        pytest.skip(f"the history has no {release.name}")
+    surface = read((release / "surface.txt").read_text(encoding="utf-8"))
+    modules = {name.partition("(")[0].rpartition(".")[0] for name in surface if name.startswith("comity.")}
+    # Packages have no such file, and all of them have `__all__`.
+    sources = {name: git("show", f"{release.name}:{'/'.join(name.split('.')[1:])}.py") for name in modules}
+    assert any("def launch_ticket" in source for source in sources.values())
+    assert [lost for name, source in sources.items() for lost in lost_names(name, source)] == []
+
+
+def test_asking_builds_a_step_under_its_earlier_names() -> None:
+    form = asking.step_form(None, words=asking.StepWords(assets=("released",)))
+    assert ([output.asset for output in form.outputs], form.code) == (["released"], asking.NO_CODE)
+    assert (asking.RECORD_BYTES_MAX, asking.STEP_BYTES_MAX) == (RECORD_BYTES_MAX, 4 * 1_048_576)
+
+
+def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
+    intent, details = specimens()["intent"], {"standing": "open", "purpose": "forged"}
+    shown = asking.shown_intent(details, intent)
+    assert (shown["standing"], shown["purpose"]) == ("open", asking.intent_body(intent).purpose)
+    assert asking.shown_intent(said=details, record=intent) == shown
+    assert asking.shown_intent(details=details, record=intent) == shown
+    with pytest.raises(TypeError, match="either"):
+        asking.shown_intent(details, intent, said=details)
+    with pytest.raises(ConfigError, match="not an intent"):
+        asking.intent_body(specimens()["permit"])
