@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pandas as pd
 import pytest
 import structlog
@@ -42,7 +43,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
-FIRST, SECOND, THIRD, FOURTH = "b058463", "9728908", "19b90f8f", "d07f2370"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -374,6 +375,72 @@ def test_logs_sealed_versions_waiting_results_and_vouchers_go_on(study: Study) -
     assert pd.read_parquet("clinic-own/patients.parquet").to_dict("list") == tables["patients"]
 
 
+@pytest.mark.parametrize("study", [FIFTH], indirect=True)
+@pytest.mark.parametrize("home", ["clinic", "practice"])
+def test_rule_lines_and_proposed_rules_write_what_they_wrote(
+    study: Study, home: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clinic has added lines to the rules that `comity init` has proposed, and the practice has not.
+
+    Both nodes stop a step if the project's `policy.toml` no longer compiles to the policy in force.
+    """
+    project, tables = study.folder / f"{home}-project", study.made["tables"][home]
+    member = Member(f"{home}.example", study.folder / home)
+    monkeypatch.chdir(project)
+
+    def export(*assets: str, **variables: str) -> dict[str, Any]:
+        pipeline = Pipeline(project / "definitions.py", study.folder, home, **variables)
+        assert pipeline.run(*assets, *tables).success
+        return {name: pd.read_parquet(f"tables/{name}.parquet").to_dict("list") for name in tables}
+
+    with studies() as here:
+        here.start(member)
+        # The inputs are the versions of the release.
+        assert export() == tables
+        assert member.version("partner_export")["generation"] == 2
+        if home == "clinic":
+            first = {column: values[:1] for column, values in tables["partner_export"].items()}
+            assert export("withdrawals", "patients", WITHDRAWN="p2 p3") == tables | {"partner_export": first}
+
+
+def move_offered_files(folder: Path) -> None:
+    """An offer names its file by an absolute path, which is another one in this copy."""
+    for file in folder.glob("*/pooling/*.offer"):
+        offer = msgspec.msgpack.decode(file.read_bytes())
+        offer["file"] = str(folder / offer["file"].removeprefix(MADE_IN))
+        file.write_bytes(msgspec.msgpack.encode(offer))
+
+
+@pytest.mark.parametrize("study", [FIFTH], indirect=True)
+def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
+    (total, first), (subgroup, second) = study.made["answers"].items()
+    assert [[row["exact"] for row in answer["rows"]] for answer in (first, second)] == [
+        [True, True],
+        [False, True],
+    ]
+    move_offered_files(study.folder)
+    members = [Member(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")]
+    with studies() as here:
+        for member in members:
+            here.start(member)
+        for member in members:
+            here.until_all(member, "study")
+        look_again(study)
+
+        def ask(sql: str, *options: str) -> Any:
+            return members[-1].comity("pool", sql, "--wait", 30, *options)["rows"]
+
+        # This question is new, and has the rows of the second. An empty memory would let all figures go, and a lost
+        # memory only ranges.
+        assert ask(subgroup.replace("age < 90", "age < 80"), "--proof", "later.proof") == second["rows"]
+        assert (ask(subgroup), ask(total)) == (second["rows"], first["rows"])
+        assert study.comity("verify later.proof --roots study-roots.toml")["level"] == "re-judged"
+
+        study.comity("audit --coalition study --after short-report --out later-report")
+        verified = study.comity("verify later-report --after short-report --roots study-roots.toml")
+        assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
+
+
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
@@ -392,7 +459,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
         await trio.to_thread.run_sync(people)
 
 
-@pytest.mark.parametrize("study", [THIRD, FOURTH], indirect=True)
+@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
     assert len(said) >= 3

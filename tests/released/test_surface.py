@@ -113,6 +113,10 @@ def test_what_only_adds_is_no_break(line: str, instead: str) -> None:
     assert breaks(read(OLD), _changed(line, instead)) == []
 
 
+def test_a_quoted_value_with_a_blank_is_one_word() -> None:
+    assert read("call\n  kind {}'a b' 'c'\n") == {"call": {"kind": {"{}'a b'", "'c'"}}}
+
+
 def _changed(line: str, instead: str) -> Surface:
     assert f"{line}\n" in OLD
     return read("\n".join(each for each in OLD.replace(f"{line}\n", f"{instead}\n").splitlines() if each))

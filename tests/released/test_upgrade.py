@@ -44,7 +44,7 @@ from world import FOUR
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-FIRST, SECOND, THIRD, FOURTH = "b058463", "9728908", "19b90f8f", "d07f2370"
+FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
 
 
 @pytest.fixture(params=[FIRST])
@@ -220,7 +220,7 @@ def upgrade_the_rules(members: list[Organization]) -> None:
 
 @pytest.mark.parametrize(
     ("released", "edition"),
-    [(SECOND, Edition.SECOND), (THIRD, Edition.THIRD), (FOURTH, Edition.FOURTH)],
+    [(SECOND, Edition.SECOND), (THIRD, Edition.THIRD), (FOURTH, Edition.FOURTH), (FIFTH, Edition.FIFTH)],
     indirect=["released"],
 )
 def test_members_of_a_later_release_upgrade_one_by_one(
@@ -233,7 +233,8 @@ def test_members_of_a_later_release_upgrade_one_by_one(
     with founded_organizations(kind=Released, names=FOUR[:2]) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()), have_logs=edition >= Edition.FOURTH)
-        upgrade_the_rules(list(members.values()))
+        if edition < max(Edition):
+            upgrade_the_rules(list(members.values()))
         first = members[FOUR[0]]
         assert first.step("plain/later", "plain/before").outcome == "execute"
 

@@ -60,7 +60,8 @@ def read(text: str) -> Surface:
         if not line.startswith("  "):
             parts = surface.setdefault(line, {})
             continue
-        part, *words = line.split()
+        # A quoted value may have blanks.
+        part, *words = re.findall(r"(?:'[^']*'|\S)+", line)
         if part == "->":
             part += " " + words.pop(0)
         parts[part] = set(words)
