@@ -68,5 +68,5 @@ class ObjectStore:
         import s3fs
 
         given = self.variables
-        options = {"key": given["STUDY_KEY"], "secret": given["STUDY_SECRET"]}
+        options: dict[str, Any] = {"key": given["STUDY_KEY"], "secret": given["STUDY_SECRET"]}
         return s3fs.S3FileSystem(endpoint_url=given["STUDY_STORE"], use_listings_cache=False, **options)
