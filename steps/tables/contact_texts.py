@@ -23,9 +23,13 @@ CANDIDATES: Final[Mapping[ContactKind, str]] = {
 }
 """Each row with a finding matches the pattern of its kind. RE2, Java, PostgreSQL and Snowflake read them alike."""
 ANY_CANDIDATE: Final = "|".join(CANDIDATES.values())
+LOOKALIKES: Final[Mapping[ContactKind, str]] = {
+    "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9]|[0-9.]+x\.)[^@]*$",
+    "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
+    "IBANs": r"^([0-9a-f]{32,}|[0-9A-F]{32,})$",
+}
+"""Words that fill whole columns, and that the finders would reject one by one: versions, amounts and hashes."""
 
-_ESCAPE: Final = re.compile(r"\\\\*(u[0-9a-fA-F]{4}|[nrt])")
-"""An escape of JSON. JSON within JSON has several backslashes."""
 _NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
 
 _AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
@@ -61,13 +65,6 @@ _IBAN_MODULUS: Final = 97
 def compared(value: str) -> str:
     """A value as it is counted, and as `harmless` exempts it."""
     return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
-
-
-def unescaped(text: str) -> str:
-    """A text without the escapes of JSON, and with plain spaces and `@`."""
-    if "\\" in text:
-        text = _ESCAPE.sub(lambda match: chr(int(match[1][1:] or "0a", 16)), text)
-    return text.replace("%40", "@").replace("\xa0", " ")
 
 
 def _addresses(text: str) -> Iterator[str]:

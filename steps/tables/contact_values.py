@@ -1,6 +1,6 @@
 """Searches all rows of a column for contact and account data, and tells the kind of a copied value by its form.
 
-Arrow picks the rows that may have such data, and `contact_texts` reads only those.
+`text_bytes` cuts out the pieces that may be such data, and `contact_texts` reads only those.
 Importing this module imports pyarrow.
 """
 
@@ -10,7 +10,10 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any, Final
+
+import numpy as np
 
 from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
 from comity.steps.tables.arrow import pa, pc, shows_no_value
@@ -24,12 +27,18 @@ from comity.steps.tables.column_values import (
     sample_of,
     spelled,
 )
-from comity.steps.tables.contact_texts import ANY_CANDIDATE, CANDIDATES, FINDERS, compared, unescaped
+from comity.steps.tables.contact_texts import ANY_CANDIDATE, CANDIDATES, FINDERS, LOOKALIKES, compared
+from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000
 """Cells of a column by which its kind is told."""
-_SEARCHED_TOGETHER: Final = 32_768
-"""Rows that become one text of Python. A kind that has reached `FINDINGS_MAX` skips the later rows."""
+_SEARCHED_BYTES: Final = 1_048_576
+"""So much text is searched together. Its masks stay in the cache of the processor."""
+_PIECES: Final = {
+    "e-mail addresses": TextBytes.around_at_signs,
+    "telephone numbers": TextBytes.around_plus_signs,
+    "IBANs": TextBytes.around_country_codes,
+}
 _ADDRESS: Final = re.compile(r"[^@\s]{1,64}@(?:[\w-]{1,63}\.){1,8}[^\W\d_]{2,63}")
 _SEPARATORS: Final = ' \t\r\n,;:<>()[]{}"|'
 _BETWEEN_ADDRESSES: Final = "[{}]+".format("".join(f"\\x{ord(sign):02x}" for sign in _SEPARATORS))
@@ -59,12 +68,11 @@ class ContactSearch:
     def add(self, values: Any) -> None:
         """Search an array of Arrow, of any type."""
         for leaf in _text_leaves(values):
-            is_text = leaf.type in (pa.string(), pa.large_string())
-            for start in range(0, len(leaf), _SEARCHED_TOGETHER):
-                # A search in bytes is faster than one in letters.
-                rows = _matching(leaf.slice(start, _SEARCHED_TOGETHER).cast(pa.large_binary()), ANY_CANDIDATE)
-                if len(rows):
-                    self._search(pc.unique(rows) if is_text else _holding_text(rows))
+            cells = leaf.drop_null().cast(pa.large_binary())
+            if leaf.type not in (pa.string(), pa.large_string()):
+                cells = _holding_text(cells)
+            for rows in _blocks(cells):
+                self._search(TextBytes(rows))
 
     def findings(self) -> dict[ContactKind, int]:
         """The number of distinct values of each kind that the column has, up to `FINDINGS_MAX`."""
@@ -72,12 +80,12 @@ class ContactSearch:
         counts["card numbers"] = self._cards.count()
         return {kind: min(count, FINDINGS_MAX) for kind, count in counts.items() if count}
 
-    def _search(self, rows: Any) -> None:
-        self._cards.add(_joined(_matching(rows, CANDIDATES["card numbers"])))
+    def _search(self, text: TextBytes) -> None:
+        self._cards.add(text)
         for kind, values in self._values.items():
             if len(values) >= FINDINGS_MAX:
                 continue
-            for value in FINDERS[kind](_joined(_matching(rows, CANDIDATES[kind]))):
+            for value in FINDERS[kind](_candidates(_PIECES[kind](text), kind)):
                 if value not in self._harmless:
                     values.add(value)
                 if len(values) >= FINDINGS_MAX:
@@ -92,29 +100,39 @@ def _text_leaves(values: Any) -> Iterator[Any]:
         if pa.types.is_run_end_encoded(leaf.type):
             yield from _text_leaves(pc.run_end_decode(leaf))
         elif pa.types.is_union(leaf.type):
-            yield pa.array([str(cell) for cell in leaf.to_pylist()], pa.large_string())
+            yield pa.chunked_array([list(map(str, leaf.to_pylist()))], pa.large_string())
         elif not is_number_or_time(leaf):
             yield leaf
 
 
-def _matching(rows: Any, pattern: str) -> Any:
-    return rows.filter(pc.match_substring_regex(rows, pattern))
+def _blocks(cells: Any) -> Iterator[Any]:
+    """The rows in arrays of about `_SEARCHED_BYTES`."""
+    if not len(cells):
+        return
+    sizes = np.cumsum(pc.binary_length(cells).to_numpy() + 1)
+    starts = np.searchsorted(sizes, np.arange(0, sizes[-1], _SEARCHED_BYTES)).tolist()
+    for start, end in pairwise(sorted({*starts, len(cells)})):
+        block = cells[start:end]
+        yield block.chunk(0) if block.num_chunks == 1 else block.combine_chunks()
 
 
-def _holding_text(rows: Any) -> Any:
-    """The rows in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
+def _candidates(pieces: Any, kind: ContactKind) -> str:
+    """The distinct pieces that may be of a kind, as the lines of one text."""
+    if not len(pieces):
+        return ""
+    pieces = pc.unique(pieces)
+    pieces = pieces.filter(pc.invert(pc.match_substring_regex(pieces, LOOKALIKES[kind])))
+    lines: list[bytes] = pieces.filter(pc.match_substring_regex(pieces, CANDIDATES[kind])).to_pylist()
+    return b"\n".join(lines).decode(errors="replace")
+
+
+def _holding_text(cells: Any) -> Any:
+    """The cells in UTF-8. Other bytes, such as pictures, have the form of an address by chance."""
     with suppress(pa.ArrowInvalid):
-        return pc.unique(rows.cast(pa.large_string())).cast(pa.large_binary())
-    cells: list[bytes] = rows.to_pylist()
-    texts = [cell for cell in cells if cell.decode(errors="ignore").encode() == cell]
-    return pa.array(texts, pa.large_binary())
-
-
-def _joined(rows: Any) -> str:
-    """Rows as the lines of one text."""
-    lines = pa.LargeListArray.from_arrays([0, len(rows)], rows)
-    joined = pc.binary_join(lines, pa.scalar(b"\n", pa.large_binary()))[0].as_py()
-    return unescaped(joined.decode(errors="replace"))
+        return cells.cast(pa.large_string()).cast(pa.large_binary())
+    candidates: list[bytes] = cells.filter(pc.match_substring_regex(cells, ANY_CANDIDATE)).to_pylist()
+    texts = [cell for cell in candidates if cell.decode(errors="ignore").encode() == cell]
+    return pa.chunked_array([texts], pa.large_binary())
 
 
 def kind_in(batches: Iterable[Any]) -> ContactKind | None:

@@ -91,6 +91,10 @@ def test_cards_count_by_their_share(count):
     assert findings(orders, cards(count)) == findings(cards(count), orders) != {}
 
 
+def test_the_groups_of_an_iban_are_no_card():
+    assert findings(["DE00 4111 1111 1111 1111 00"]) == {}
+
+
 def test_a_repeated_order_number_counts_once():
     assert findings(["4111111111111111"] * 500, ids(30, 16)) == {}
 
