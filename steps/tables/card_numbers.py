@@ -26,6 +26,7 @@ _SAMPLE: Final = 4 * FINDINGS_MAX
 _BASE: Final = 10
 _MIXER: Final = 0x9E3779B97F4A7C15
 """An odd factor modulo 2**64. It shuffles the numbers, and its inverse gives them back."""
+_UNMIXER: Final[int] = pow(_MIXER, -1, 2**64)
 
 
 class CardNumbers:
@@ -54,7 +55,7 @@ class CardNumbers:
         """The distinct cards in the samples; 0 if chance explains them."""
         cards = set[str]()
         for mixed in self._samples.values():
-            sample = (mixed * np.uint64(pow(_MIXER, -1, 2**64))).tolist()
+            sample = (mixed * np.uint64(_UNMIXER)).tolist()
             numbers = set(map(str, sample)).difference(self._harmless)
             valid = list(filter(_is_card, numbers))
             one_in = 4 if len(valid) >= _SURE_FROM else 2

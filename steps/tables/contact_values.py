@@ -109,8 +109,8 @@ def _blocks(cells: Any) -> Iterator[Any]:
     """The rows in arrays of about `_SEARCHED_BYTES`."""
     if not len(cells):
         return
-    sizes = np.cumsum(pc.binary_length(cells).to_numpy() + 1)
-    starts = np.searchsorted(sizes, np.arange(0, sizes[-1], _SEARCHED_BYTES)).tolist()
+    sizes: Any = np.cumsum(pc.binary_length(cells).to_numpy() + 1)
+    starts: list[int] = sizes.searchsorted(range(0, sizes[-1], _SEARCHED_BYTES)).tolist()
     for start, end in pairwise(sorted({*starts, len(cells)})):
         block = cells[start:end]
         yield block.chunk(0) if block.num_chunks == 1 else block.combine_chunks()

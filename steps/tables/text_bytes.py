@@ -40,7 +40,7 @@ class TextBytes:
 
     def around_at_signs(self) -> Any:
         """The words with an `@`."""
-        places = np.flatnonzero(self.signs == ord("@")) if b"@" in self.data else []
+        places: Any = np.flatnonzero(self.signs == ord("@")) if b"@" in self.data else []
         return self._pieces(places, with_groups=False)
 
     def around_plus_signs(self) -> Any:
@@ -68,8 +68,8 @@ class TextBytes:
             for distance in (1, 2, 4):
                 is_near[distance:] = is_near[distance:] | is_near[:-distance]
             is_end &= ~(is_near & (self.signs == _SPACE))
-        ends = np.flatnonzero(is_end)
-        after = np.searchsorted(ends, places)
+        ends: Any = np.flatnonzero(is_end)
+        after: Any = ends.searchsorted(places)
         after = after[np.diff(after, prepend=0) > 0]
         bounds = np.column_stack([ends[after - 1] + 1, ends[after]]).astype("int64").ravel()
         buffers = [None, pa.py_buffer(bounds), pa.py_buffer(self.data)]

@@ -1,4 +1,4 @@
-"""No column of TPC-H's or jaffle-shop's tables is taken for a copy by mistake, after joins and aggregations in pandas.
+"""No column of TPC-H or jaffle-shop is taken for contact data, or for a copy after joins and aggregations in pandas.
 
 `COMITY_PUBLIC_TABLES` names a folder with `tpch/` (from `tpchgen-cli parquet -s 0.01`), `jaffle/` (from `jafgen 1`),
 and the seeds of dbt-labs/jaffle_shop_duckdb in `classic/`. Every column of customers and suppliers counts as classed.
@@ -8,11 +8,15 @@ import os
 from decimal import Decimal
 from pathlib import Path
 
+import duckdb
 import pandas as pd
 import pytest
 
+from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.contact_search import contacts_in
 from comity.steps.permits.copy_matching import LoadedColumns, matches
 from comity.steps.tables.column_values import columns_in_memory
+from comity.steps.tables.contact_values import ContactSearch
 
 FOLDER = os.environ.get("COMITY_PUBLIC_TABLES", "")
 pytestmark = pytest.mark.skipif(not FOLDER, reason="COMITY_PUBLIC_TABLES names no folder")
@@ -67,3 +71,15 @@ def test_only_true_copies_are_found(name):
     }
     assert (NAMES[name], NAMES[name]) in copies
     assert not {(column, source) for column, source in copies if column != source}
+
+
+@pytest.mark.parametrize("name", JOINS)
+def test_the_search_of_values_finds_nothing(name):
+    """Numbers and times are searched as texts too, as a step may cast them."""
+    with duckdb.connect() as connection:
+        for file in sorted(Path(FOLDER, name).iterdir()):
+            texts = connection.sql(query := f"select columns(*)::text from '{file}'")
+            assert contacts_in(DuckDB(connection), f"({query})", texts.columns) == {}
+            for column in columns_in_memory(texts.df()):
+                (search := ContactSearch()).add(column.read())
+                assert search.findings() == {}, column.name

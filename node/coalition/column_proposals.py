@@ -1,0 +1,146 @@
+"""Proposes whether an export keeps or withholds each column, from its name and the shape of its values.
+
+A wrong `withhold` costs the reviewer one change, and a wrong `keep` lets data leave. So names count more widely here
+than in `personal_names`, whose guesses stop steps.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from comity.node.client.column_forms import ColumnShape
+from comity.node.coalition.personal_names import personal_columns
+
+ROWS_MIN: Final = 50
+"""Fewer values do not show whether a text is a label that repeats, or belongs to one person."""
+LABELS_MAX: Final = 200
+"""A text with more different values is no list of labels. There are about so many countries."""
+_LONG_DIGITS: Final = 7
+"""Telephone, account and insurance numbers have at least so many digits."""
+_BIRTH_YEARS_MIN: Final = 25
+"""The dates of birth of adults span more years than this, and the dates of a business seldom do."""
+
+_WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
+_SOMEBODY: Final = (
+    "account|acct|agent|applicant|assignee|author|beneficiary|borrower|buyer|caller|candidate|cashier|citizen|clerk"
+    "|client|contact|cust|customer|doctor|donor|driver|emp|employee|father|guardian|guest|holder|host|instructor"
+    "|kunden?|manager|member|mother|nurse|owner|participant|passenger|patient|payee|payer|person|physician|player"
+    "|recipient|rep|respondent|reviewer|salesperson|seller|sender|spouse|staff|student|subject|subscriber|teacher"
+    "|tenant|user|visitor|voter|worker"
+)
+_THING: Final = (
+    "app|brand|campaign|category|channel|city|class|color|company|country|county|course|currency|day|department|dept"
+    "|device|district|drug|event|group|item|job|language|method|metric|model|month|nation|plan|platform|product"
+    "|program|project|region|role|segment|service|shop|site|stage|state|status|store|team|test|type|unit|ward"
+)
+_TEXT_NAMES: Final[Mapping[str, str]] = {
+    "the name of a person": (
+        rf"(?!.*(?:{_THING}) ?names?$).*(names?|naam|navn)|(.* )?(nom|nombre|nome|nm|first|last|given|initials|alias"
+        rf"|login|handle|signature|by|{_SOMEBODY})"
+    ),
+    "a way to reach a person": r".*(mail|phone|mobile)|(.* )?(tel|cell|fax|twitter|linkedin|whatsapp)",
+    "a postal address": r"(.* )?(\w*address|addr|adresse|street)( line)?",
+    "free text": r"(.* )?(comments?|notes?|remarks?|message|memo|feedback)",
+}
+"""The names of texts that are withheld even if they repeat, as first names do in a table of orders."""
+_VALUE_NAMES: Final[Mapping[str, str]] = {
+    "the id of a person": rf"(.* )?({_SOMEBODY}) ?(id|key|no|nr|num|number|code|ref|uuid)",
+    "a key that leads back to the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
+    "a postal address": r"(.* )?(zip|post|postal) ?code|(.* )?(zip|plz)",
+    "a date of birth": r"(.* )?(birth|born|bday|birthdate|dob|geboren)( (date|day|dt|at|on|year))?|.* of birth",
+    "an exact place": r"(.* )?(lat|lon|lng|latitude|longitude|geohash)",
+    "a secret": r"(.* )?(password|passwd|pwd|secret|token|pin|cvv|cvc|api key)( hash)?",
+}
+"""The names that count for numbers and times too."""
+_FLAG_VALUES_MAX: Final = 3
+"""Yes, no and unknown, as 1, 0 and 2. The wider names do not count for such a column."""
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnProposal:
+    decision: Literal["keep", "withhold", "undecided"]
+    reason: str
+    """A few words that follow the decision, such as "it is personal"."""
+
+
+def proposal_for(
+    asset: str, shapes: Sequence[ColumnShape], personal: Collection[str]
+) -> dict[str, ColumnProposal]:
+    """A proposal for each column. `personal` has the columns with that class, in any letter case."""
+    classed = {name.casefold() for name in personal}
+    named = personal_columns(asset, [shape.name for shape in shapes])
+    proposals: dict[str, ColumnProposal] = {}
+    for shape in shapes:
+        if shape.name.casefold() in classed:
+            proposals[shape.name] = ColumnProposal("withhold", "it is personal")
+        elif shape.contact:
+            proposals[shape.name] = ColumnProposal("withhold", f"it holds {shape.contact}")
+        elif what := named.get(shape.name) or _suggested_by_name(shape):
+            proposals[shape.name] = ColumnProposal("withhold", f"its name suggests {what}")
+        else:
+            proposals[shape.name] = _by_values(shape)
+    return proposals
+
+
+def _suggested_by_name(shape: ColumnShape) -> str:
+    if _is_flag(shape):
+        return ""
+    words = " ".join(_WORDS.findall(shape.name)).lower()
+    names = [*_VALUE_NAMES.items(), *(_TEXT_NAMES.items() if shape.type in ("text", "other") else ())]
+    return next((what for what, pattern in names if re.fullmatch(pattern, words)), "")
+
+
+def _is_flag(shape: ColumnShape) -> bool:
+    if shape.type == "boolean":
+        return True
+    if shape.type != "whole":
+        return False
+    return shape.digits == 1 and shape.rows >= ROWS_MIN and shape.distinct <= _FLAG_VALUES_MAX
+
+
+def _by_values(shape: ColumnShape) -> ColumnProposal:
+    if shape.type == "nested":
+        return ColumnProposal("withhold", "lists and fields can hold anything")
+    if shape.type in ("text", "other"):
+        return _for_text(shape)
+    if shape.type == "whole":
+        return _for_whole_numbers(shape)
+    if shape.years >= _BIRTH_YEARS_MIN:
+        return ColumnProposal("withhold", "its dates span decades, as dates of birth do")
+    return ColumnProposal("keep", "it holds no text")
+
+
+def _for_text(shape: ColumnShape) -> ColumnProposal:
+    if shape.rows < ROWS_MIN:
+        return ColumnProposal("undecided", f"it has fewer than {ROWS_MIN} values to judge by")
+    if 2 * shape.distinct > shape.rows:
+        return ColumnProposal("withhold", "most of its values are distinct")
+    if shape.distinct > LABELS_MAX:
+        return ColumnProposal("withhold", f"it has over {LABELS_MAX} different values")
+    if shape.type == "other":
+        return ColumnProposal("undecided", "Comity cannot read its type")
+    return ColumnProposal("keep", "its few values repeat")
+
+
+def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
+    if _numbers_the_rows(shape):
+        return ColumnProposal("withhold", "it numbers the rows, as a key does")
+    if shape.digits < _LONG_DIGITS:
+        return ColumnProposal("keep", "its numbers are short")
+    if 2 * shape.distinct > shape.rows:
+        return ColumnProposal("withhold", "its numbers are long, and most are distinct")
+    if shape.distinct > LABELS_MAX:
+        return ColumnProposal("withhold", f"it has over {LABELS_MAX} different long numbers")
+    return ColumnProposal("keep", "its few values repeat")
+
+
+def _numbers_the_rows(shape: ColumnShape) -> bool:
+    """Whether no number repeats, although they are so short that measured values would."""
+    if shape.rows < ROWS_MIN:
+        return False
+    if shape.distinct < shape.rows:
+        return False
+    return shape.digits <= len(str(shape.rows)) + 1

@@ -1,0 +1,64 @@
+"""The proposal of a review for each column of an export."""
+
+import pytest
+
+from comity.node.client.column_forms import ColumnShape
+from comity.node.coalition.column_proposals import ColumnProposal, proposal_for
+
+
+def decision(name, kind="text", rows=1_000, distinct=20, **more):
+    return proposal_for("shop/orders_export", [ColumnShape(name, kind, rows, distinct, **more)], ())[
+        name
+    ].decision
+
+
+@pytest.mark.parametrize(
+    ("shape", "expected"),
+    [
+        ({}, "keep"),
+        ({"distinct": 200}, "keep"),
+        ({"distinct": 201}, "withhold"),
+        ({"rows": 50, "distinct": 25}, "keep"),
+        ({"rows": 50, "distinct": 26}, "withhold"),
+        ({"rows": 49, "distinct": 2}, "undecided"),
+        ({"rows": 3, "distinct": 1, "contact": "IBANs"}, "withhold"),
+        ({"kind": "nested"}, "withhold"),
+        ({"kind": "other"}, "undecided"),
+        ({"kind": "whole", "digits": 6, "distinct": 1_000}, "keep"),
+        ({"kind": "whole", "digits": 3, "distinct": 1_000}, "withhold"),
+        ({"kind": "whole", "digits": 3, "distinct": 600}, "keep"),
+        ({"kind": "whole", "digits": 7, "rows": 9, "distinct": 9}, "withhold"),
+        ({"kind": "whole", "digits": 11, "distinct": 300}, "withhold"),
+        ({"kind": "whole", "digits": 8}, "keep"),
+        ({"kind": "fraction", "distinct": 1_000}, "keep"),
+        ({"kind": "time", "distinct": 1_000, "years": 6}, "keep"),
+        ({"kind": "time", "years": 45}, "withhold"),
+        ({"kind": "boolean", "rows": 0, "distinct": 0}, "keep"),
+    ],
+)
+def test_the_values_decide_if_the_name_says_nothing(shape, expected):
+    assert decision("x", **shape) == expected
+
+
+@pytest.mark.parametrize(
+    "name", ["first_name", "Name", "buyer", "shipName", "created_by", "Vorname", "zip", "notes"]
+)
+def test_a_name_withholds_text_that_repeats(name):
+    assert decision(name) == "withhold"
+
+
+@pytest.mark.parametrize("name", ["ward", "product_name", "CountryName", "customer_segment", "email_status"])
+def test_labels_are_kept(name):
+    assert decision(name) == "keep"
+
+
+def test_some_names_count_for_numbers_and_times():
+    assert decision("customer_id", "whole", digits=3) == decision("ID", "whole", digits=3) == "withhold"
+    assert decision("born_on", "time") == "withhold"
+    assert decision("customer", "fraction") == decision("born", "boolean") == "keep"
+
+
+def test_a_class_withholds_any_column():
+    assert proposal_for("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
+        "Smoker": ColumnProposal("withhold", "it is personal")
+    }

@@ -1,0 +1,179 @@
+"""The scan for calls with which a step writes or uploads data by itself."""
+
+import contextlib
+import importlib
+import itertools
+import sys
+from functools import partial
+
+import pytest
+
+from comity.steps.evidence.own_writes import FUNCTIONS_MAX, OwnWrite, own_writes, own_writes_in_block
+
+NUMBERS = itertools.count()
+HEAD = """
+import functools, io, json, logging, queue, shutil
+from typing import Annotated
+from pyarrow.parquet import write_table as save
+SQL = "COPY t TO 'out.csv'"
+"""
+
+
+@pytest.fixture
+def loaded(tmp_path, monkeypatch):
+    names = []
+
+    def load(source, folder=""):
+        names.append(f"project_{next(NUMBERS)}")
+        (tmp_path / folder).mkdir(exist_ok=True)
+        (tmp_path / folder / f"{names[-1]}.py").write_text(source)
+        monkeypatch.syspath_prepend(tmp_path / folder)
+        return importlib.import_module(names[-1])
+
+    yield load
+    for name in names:
+        del sys.modules[name]
+
+
+def calls(function):
+    return [write.call for write in own_writes(function)]
+
+
+@pytest.mark.parametrize(
+    ("statement", "call"),
+    [
+        ("df.to_csv('a.csv', index=False)", "to_csv"),
+        ("df.head().to_json(path_or_buf=place)", "to_json"),
+        ("df.to_csv(**options)", "to_csv"),
+        ("df.to_sql(name='t', con=place)", "to_sql"),
+        ("df.lazy().sink_parquet(place)", "sink_parquet"),
+        ("save(df, place)", "write_table"),
+        ("place.execute(f\"copy (select * from {df}) to '{place}'\")", "COPY"),
+        ("place.execute(SQL)", "COPY"),
+        ("b = io.BytesIO(); df.to_parquet(b); place.upload_fileobj(b, 'b', 'k')", "upload_fileobj"),
+        ("place.get_client().put_object(Body=df.to_csv())", "put_object"),
+        ("store = fsspec.filesystem('s3'); store.put('a', 'b')", "put"),
+        ("fsspec.open(place, mode='wb')", "open"),
+        ("open(place, 'a')", "open"),
+        ("place.open('w')", "open"),
+        ("df.write.mode('overwrite').parquet(place)", "write"),
+        ("requests.post(place, json=df)", "post"),
+        ("df.to_csv(); df.to_json(orient='records'); df.to_csv(None); df.write_csv()", None),
+        ("b = io.StringIO(); df.to_csv(b)", None),
+        ("step.write('a', df)", None),
+        ("open('a'); open(place, 'rb'); place.open()", None),
+        ("df.pipe(len); queue.Queue().put(df); df.to_dict(); df.to_pandas()", None),
+        ("logging.info(f'Copy {df} to {place}'); place.execute(\"COPY t FROM 'a.csv'\")", None),
+        ("'COPY t TO a file'", None),
+        ("shutil.copyfile; json.dumps(df); df = df; place = place.parent", None),
+    ],
+)
+def test_the_usual_calls_are_known(loaded, statement, call):
+    module = loaded(f"{HEAD}def export(df, place):\n    {statement}\n")
+    assert own_writes(module.export) == ([OwnWrite(call, module.__file__, 7)] if call else [])
+
+
+PROJECT = """
+def ship(df):
+    df.to_csv("a.csv")
+    ship(df)
+def logged(function):
+    def wrapper(df):
+        return function(df)
+    return wrapper
+def copied(function):
+    @functools.wraps(function)
+    def wrapper(df):
+        ship(function(df))
+    return wrapper
+class Bucket:
+    def send(self, df):
+        self._send(df)
+    def _send(self, df):
+        ship(df)
+    def unused(self, df):
+        df.to_excel("a.xlsx")
+    __call__ = send
+class Partner:
+    bucket: Bucket
+def bucket() -> "Bucket": ...
+BUCKET = Bucket()
+"""
+
+
+@pytest.mark.parametrize(
+    "export",
+    [
+        "def export(df): ship(df)",
+        "def export(df): list(map(ship, [df]))",
+        "export = lambda df: ship(df)",
+        "@logged\ndef export(df): ship(df)",
+        "@copied\ndef export(df): return df",
+        "@functools.cache\ndef export(df): ship(df)",
+        "export = functools.partial(ship, 1)",
+        "export = BUCKET.send",
+        "export = BUCKET",
+        "def export(df): BUCKET.send(df)",
+        "def export(df): Bucket().send(df)",
+        "def export(df): bucket().send(df)",
+        "def export(df, to: Bucket): to.send(df)",
+        "def export(df, to: 'Bucket'): to.send(df)",
+        "def export(df, to: Annotated[Bucket, 1] | None): to.send(df)",
+        "def export(df, to: Partner): to.bucket.send(df)",
+        "def export(df):\n  with Bucket() as to: to.send(df)",
+    ],
+)
+def test_calls_are_followed_through_the_project(loaded, export):
+    assert calls(loaded(f"{HEAD}{PROJECT}{export}\n").export) == ["to_csv"]
+
+
+def test_a_parameter_hides_a_function_of_its_name(loaded):
+    assert calls(loaded(f"{HEAD}{PROJECT}def export(ship): return ship\n").export) == []
+
+
+def test_other_modules_are_followed_unless_they_are_installed(loaded):
+    own, installed = (loaded(HEAD + PROJECT, folder) for folder in ("", "site-packages"))
+    for module, expected in ((own, ["to_csv"]), (installed, [])):
+        name = module.__name__
+        assert calls(loaded(f"import {name}\ndef export(df): {name}.ship(df)").export) == expected
+        assert calls(loaded(f"def export(df):\n from {name} import ship\n ship(df)").export) == expected
+    assert calls(installed.BUCKET.send) == ["to_csv"]
+
+
+def test_the_scan_is_bounded(loaded):
+    chain = "".join(f"def f{n}(df): df.to_csv('a'); f{n + 1}(df)\n" for n in range(FUNCTIONS_MAX + 9))
+    assert len(calls(loaded(chain).f0)) == FUNCTIONS_MAX
+
+
+def test_no_code_runs_and_nothing_is_raised(loaded):
+    module = loaded(
+        "RAN = []\nclass Lazy:\n def __getattribute__(self, name): RAN.append(name); raise RuntimeError\n"
+        "LAZY = Lazy()\ndef export(df): LAZY.a.b(); LAZY.put(1); df.to_csv('a')"
+    )
+    assert (calls(module.export), module.RAN) == (["to_csv"], [])
+    without_source = eval("lambda df: df.to_csv('a')")  # noqa: S307
+    assert [own_writes(value) for value in (without_source, len, None, partial(print))] == [[]] * 4
+
+
+def test_a_block_is_scanned_without_the_code_around_it():
+    def step(*_):
+        return contextlib.nullcontext(own_writes_in_block(sys._getframe(1)))
+
+    def ship(df):
+        df.to_parquet("a")
+
+    def program(df):
+        with contextlib.nullcontext():
+            with step(
+                "long",
+                "header",
+            ) as writes:
+                if df:
+                    ship(df)
+                    df.to_csv("a")
+            if df:
+                df.to_excel("a")
+        return writes
+
+    assert [write.call for write in program(None)] == ["to_csv", "to_parquet"]
+    assert step().enter_result == []
