@@ -46,6 +46,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "attest",
         "audit",
         "bridge",
+        "contacts",
         "copies",
         "cost",
         "decide",
