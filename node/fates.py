@@ -163,6 +163,7 @@ TABLES: Final = {
     "lineage_outbox": Table(),
     "lineage_failures": Table(),
     "datasets": Table(),
+    "returned": Table(),
     # Notes about the store itself
     "facts": Table("renewed", new_key="changes"),
     "cursors": Table(),

@@ -24,6 +24,7 @@ import dbt_locations
 from agents import agent, serving
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import NotFoundError
+from comity.node.coalition.rule_lines import PERSONAL_RULE
 from dagster_runs import failure
 from exec_runs import Bench
 from file_contents import text_of
@@ -35,18 +36,21 @@ from warehouses import warehouse_of
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.xdist_group("dbt"),
     pytest.mark.filterwarnings(
         "ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning", "ignore::UserWarning:pyiceberg"
     ),
 ]
 SECRET = "secretzq"
 NESTED, OLDER = "holds fields of its own", "older values"
+UNLISTED, PERSONAL, FOUND = "no list", "a personal column", "found values"
 REFUSALS = {
     NESTED: NESTED,
     "no such column": "no such column",
     "none of the columns": "allows none of the|no column or item of the request is left",
     "small groups": "leaves out, by min_group_rows",
+    UNLISTED: r"nobody has listed the columns that may leave. It has the columns id, note\. Run `comity policy review`",
+    PERSONAL: r"the kept column `holder` has the class personal from .*`keep_personal = \[.+holder.+\]`",
+    FOUND: r"the kept column `note` has 1 e-mail address and 1 IBAN\b",
     OLDER: r"values in (the column )?'email'|not permitted: 'email'",
 }
 """Each refusal, with its sentence."""
@@ -58,6 +62,7 @@ class Case:
 
     Attributes:
         older: the query of the rows that the store keeps.
+        lines: if its output is a closed export, the further lines of its entry.
     """
 
     columns: str
@@ -67,6 +72,7 @@ class Case:
     classes: dict[str, list[str]] = field(default_factory=dict)
     where: str = "true"
     older: str = ""
+    lines: str | None = None
 
     @property
     def sql(self):
@@ -119,12 +125,45 @@ CASES = {
         "id", "(1), (1)", "small groups", "min_group_rows(column=id, rows=2)", older="select 0 id"
     ),
 }
-CHOSEN = dict(list(CASES.items())[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3])
+REMARKS = f"(1, 'paid'), (2, 'write to {SECRET}@mail.example first'), (3, 'to DE89 3704 0044 0532 0130 00.')"
+EXPORTS = {
+    "listed": Case(
+        'id, "Ward", holder, owner, payer, remark, later',
+        f"(1, 'A', '{SECRET}', 'Ada', 'bank', 'ask help@shop.example', '{SECRET}@mail.example')",
+        [
+            {
+                "id": 1,
+                "Ward": "A",
+                "holder": "x",
+                "owner": "Ada",
+                "payer": "bank",
+                "remark": "ask help@shop.example",
+            }
+        ],
+        classes={"Ward": ["place"], "owner": ["personal"]},
+        lines='keep = ["ID", "ward", "payer", "remark", "missing"]\nmask = { holder = "x" }\n'
+        'keep_personal = ["owner"]\nplain = ["payer", "remark"]',
+    ),
+    "unlisted": Case("id, note", f"(1, '{SECRET}')", UNLISTED, lines=""),
+    "personal": Case("id, holder", f"(1, '{SECRET}')", PERSONAL, lines='keep = ["id", "holder"]'),
+    "older_remarks": Case(
+        "id, note",
+        "(1, 'paid')",
+        FOUND,
+        older="select 0 id, 'old@mail.example, DE89370400440532013000' note",
+        lines='keep = ["id", "note"]',
+    ),
+    "remarks": Case("id, note", REMARKS, FOUND, lines='keep = ["id", "note"]'),
+}
+"""The three locks: the list, the class, and the values."""
+CHOSEN = dict(list(CASES.items())[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3]) | EXPORTS
+CASES |= EXPORTS
 TYPES = {"pair": "(id int, email text)", "wards": f"enum ('A', '{SECRET}')"}
-POLICY = policy(
-    {"*/out/**": "released", "*/raw/**": "health"},
-    more='[column_classes.health]\nidentifier = ["*email"]\nplace = ["ward"]\n',
-)
+CLASSES = """[column_classes.health]
+identifier = ["*email"]
+place = ["ward"]
+personal = ["holder", "owner", "payer"]
+"""
 
 
 def in_duckdb(sql):
@@ -157,7 +196,7 @@ class Clinic:
     def step(self, case, name, value=None, **place):
         output = comity.Asset(f"out/{name}", **place)
         with step(self.node, inputs=[f"raw/{case}"], outputs=[output], store=self.data) as block:
-            block.write(output.name, value or block.read(f"raw/{case}", pa.Table))
+            block.write(output.name, block.read(f"raw/{case}", pa.Table) if value is None else value)
 
     def step_files(self, case, name):
         self.step(case, name)
@@ -199,6 +238,26 @@ class Clinic:
 
     def query_postgresql(self, case, name):
         return self.query_duckdb(case, name, "postgresql")
+
+    def query_spark(self, case, name):
+        warehouse = warehouse_of("spark")
+        warehouse.connection().createDataFrame(table_of(CASES[case].sql)).createOrReplaceTempView(
+            f"given_{name}"
+        )
+        self.step(case, name, comity.Query(f"select * from given_{name}"), table=warehouse.table(name))
+        return [dict(zip(warehouse.columns(name), row, strict=True)) for row in warehouse.rows(name)]
+
+    def frame_saved(self, case, name):
+        spark, path = warehouse_of("spark").connection(), str(self.folder / name)
+        frame = spark.createDataFrame(table_of(CASES[case].sql))
+        self.step(
+            case,
+            name,
+            frame,
+            load=lambda: spark.read.parquet(path),
+            save=lambda kept: kept.write.parquet(path),
+        )
+        return [row.asDict() for row in spark.read.parquet(path).collect()]
 
     def dagster(self, case, name, manager, kind=pa.Table, **metadata):
         def made(given):
@@ -307,7 +366,7 @@ class Clinic:
                 for column in set().union(*rows)
             }
             classes = {
-                column: [origin["data_class"] for origin in why["column_classes"]]
+                column: sorted({origin["data_class"] for origin in why["column_classes"]})
                 for column, why in reasons.items()
             }
             return sorted(rows, key=str), {column: named for column, named in classes.items() if named}
@@ -332,6 +391,7 @@ REPLACING = (
     "command",
     "agents_query",
 )
+IN_SPARK = ("query_spark", "frame_saved")
 
 COSTLY = pytest.mark.thorough(
     "tests/steps/permits/test_every_caller.py has models and files, without their processes"
@@ -340,6 +400,7 @@ REDUCED_BY_DBT = {
     "older": [{"id": 0}, {"id": 1}],
     "older_struct": [{"id": 0}, {"id": 1}],
     "older_group": [{"id": 1}] * 2,
+    "older_remarks": [{"id": 0}, {"id": 1, "note": "paid"}],
 }
 """Only in dbt does Comity change older rows, as docs/dbt.md says."""
 
@@ -351,16 +412,23 @@ def clinic(tmp_path_factory):
         for name, case in CASES.items()
         if case.obligations
     )
+    exports = {
+        f"*/out/{name}_by_{way}": f"outgoing\n{case.lines}"
+        for name, case in EXPORTS.items()
+        for way in (*APPENDING, *REPLACING, *IN_SPARK)
+    }
+    text = policy(exports | {"*/out/**": "released", "*/raw/**": "health"}, more=CLASSES)
     with studies() as here:
         node = serving(here)
-        here.found("home", [node], POLICY, RULES + rules)
+        here.found("home", [node], f'closed = ["outgoing"]\n{text}', RULES + PERSONAL_RULE + rules)
         yield Clinic(node, tmp_path_factory.mktemp("stores"))
 
 
+@pytest.mark.xdist_group("dbt")
 @pytest.mark.parametrize(
     ("case", "way"),
     [
-        pytest.param(name, way, marks=[COSTLY] * (way in ("dbt", "command")))
+        pytest.param(name, way, marks=[COSTLY] * (way in ("dbt", "command") and name not in EXPORTS))
         for name, case in CHOSEN.items()
         for way in APPENDING + REPLACING * (not case.older)
     ],
@@ -368,3 +436,10 @@ def clinic(tmp_path_factory):
 def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way):
     permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted
     assert clinic.outcome(case, way) == (permitted, CASES[case].classes)
+
+
+@pytest.mark.xdist_group("spark")
+@pytest.mark.parametrize("way", IN_SPARK)
+@pytest.mark.parametrize("case", [name for name, case in EXPORTS.items() if not case.older])
+def test_the_locks_of_an_export_hold_in_spark(clinic, case, way):
+    assert clinic.outcome(case, way) == (CASES[case].permitted, CASES[case].classes)

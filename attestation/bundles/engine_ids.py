@@ -29,6 +29,7 @@ _RELEASED: Final = {
     bytes.fromhex("c994ec159152df0ed37a72004b6b29620476d3b2412ee781e5b6ce6161385ceb"): Edition.SECOND,
     bytes.fromhex("19d82c3ed28e48a98ac015fd32522990290271129ab5aca60a2752f83962864d"): Edition.THIRD,
     bytes.fromhex("1701ed005089f7d1465bbb6a5278032c8532392665d7a0ad58bbd9d1f47e9b37"): Edition.FOURTH,
+    bytes.fromhex("12a6510648676c39e2f7d99732576ad0c7a0f3c76869d334ef5b736f7577419d"): Edition.FIFTH,
 }
 """The ids that earlier editions had when they were released. They only say which id to compute first."""
 

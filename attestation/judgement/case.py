@@ -15,9 +15,10 @@ import msgspec
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.reporting_rights import ReportingRights
 from comity.attestation.policy.engine import CodeFacts
+from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent
-from comity.protocol.bodies.governance import AssetRule, Policy, Recognition, Taxonomy
+from comity.protocol.bodies.governance import AssetRule, Export, Policy, Recognition, Taxonomy
 from comity.protocol.bodies.outcome import Need, Outcome
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.extracts import source_of
@@ -54,6 +55,17 @@ class CompiledPolicy:
             return msgspec.structs.replace(self.policy, assets=others).entry_for(asset)
         return self.policy.entry_for(asset)
 
+    def export_for(self, asset: str) -> Export | None:
+        """The export of an asset's entry. Extracts and pooled figures have none: other terms list their columns."""
+        if self.edition < Edition.SIXTH:
+            return None
+        if source_of(asset):
+            return None
+        if is_for_questions(asset):
+            return None
+        rule = self.rule_for(asset)
+        return rule.export if rule is not None else None
+
     def columns_of(self, purpose: str) -> frozenset[str]:
         """The columns that a purpose names as needed."""
         return frozenset(
@@ -88,6 +100,17 @@ class Governance:
     def rules_for(self, asset: str) -> list[AssetRule]:
         rules = (bundle.rule_for(asset) for bundle in self.bundles)
         return [rule for rule in rules if rule is not None]
+
+    def exports_for(self, asset: str) -> list[Export]:
+        exports = (bundle.export_for(asset) for bundle in self.bundles)
+        return [export for export in exports if export is not None]
+
+    def list_for(self, asset: str) -> tuple[str, ...] | None:
+        """The columns that all lists of an export have; None if no policy has a list for the asset."""
+        lists = [lines_of(export) for export in self.exports_for(asset) if not export.any_column]
+        if not lists:
+            return None
+        return tuple(name for name in lists[0].export.columns if all(lines.lists(name) for lines in lists))
 
     def governs(self, asset: str) -> bool:
         """Whether a policy in force has a rule for an asset."""

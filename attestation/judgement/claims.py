@@ -18,7 +18,7 @@ from typing import Protocol, TypeAlias
 
 from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Outcome, indices_of, union
-from comity.protocol.deciding.column_classes import column_key, exempting_key, keys_of, keys_withheld
+from comity.protocol.deciding.column_classes import column_key, exempting_key, folded, keys_of, keys_withheld
 
 
 class ReadableRecord(Protocol):
@@ -74,6 +74,9 @@ class PermittedClass:
 
     def columns_beyond(self, columns: Iterable[str]) -> list[str]:
         """Those of some columns that the claim does not allow, ascending."""
+        if self.group.listed:
+            kept = set(map(folded, self.columns_kept()))
+            return sorted({name for name in columns if folded(name) not in kept})
         if self.group.columns:
             return sorted(set(columns).difference(self.columns_kept()))
         withheld = self.keys_withheld()

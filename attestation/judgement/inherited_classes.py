@@ -63,6 +63,10 @@ class InheritedClasses:
     classed: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
     columns: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
     """The labels of each declared column that has some. If no column is declared, `classed` has the labels."""
+    recorded: Mapping[str, tuple[Label, ...]] | None = None
+    """The labels that the state gives to each permitted column, if an export's lines end some of `columns`."""
+    stopping: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
+    """The personal labels for which an export withholds a listed column. With them, a step can say why."""
 
     def undeclared(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
         """The kinds of classed columns of an output that declares none. `needed` are the purpose's columns."""
@@ -88,7 +92,8 @@ def follow(
         return InheritedClasses()
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
-    own = naming(governance, group.asset)
+    is_without_columns = group.listed and not group.columns
+    own: ColumnsByLabel = defaultdict(set) if is_without_columns else naming(governance, group.asset)
     unreleased = [source for source in sources if not released.issuperset(source.state.owners)]
     carried = inherited(governance, unreleased, relied, own)
     _add(carried, own)
@@ -153,7 +158,7 @@ def _declared_labels(
         label: [
             names
             for names, b in zip(listed, governance.bundles, strict=True)
-            if _may_have_given_class(b, label)
+            if may_have_given_class(b, label)
         ]
         for label in carried
     }
@@ -183,7 +188,7 @@ def _by_key(classed: ColumnsByLabel) -> defaultdict[bytes, list[Label]]:
     return labels
 
 
-def _may_have_given_class(bundle: CompiledPolicy, label: Label) -> bool:
+def may_have_given_class(bundle: CompiledPolicy, label: Label) -> bool:
     """Whether a policy may have given a class: it classes columns of the origin, or the origin is not known."""
     rule = bundle.rule_for(label[1]) if label[1] else None
     return not label[1] or (rule is not None and bool(rule.columns or _keys_named(bundle, label[1])))
@@ -199,7 +204,7 @@ def plain_keys(governance: Governance, asset: str, label: Label) -> set[bytes]:
 
     named = set[bytes]().union(*map(plain_in, governance.bundles))
     return named.intersection(
-        *(plain_in(bundle) for bundle in governance.bundles if _may_have_given_class(bundle, label))
+        *(plain_in(bundle) for bundle in governance.bundles if may_have_given_class(bundle, label))
     )
 
 
@@ -383,15 +388,16 @@ def labels_of(
 def _classes_after(
     case: Case, group: ItemClass, followed: InheritedClasses, outcome: Outcome
 ) -> tuple[ClassedColumns, ...]:
-    """The classes of an output's columns, for its state. Declared columns that are withheld have none."""
+    """The classes of an output's columns, for its state. Withheld declared ones have only `stopping` ones."""
     governance = case.governance
     kept = [group.columns[i] for i in indices_of(outcome.extent.columns)]
     classed = listing(governance, group.asset)
     for keys in classed.values():
         keys.intersection_update(map(column_key, kept))
     _add(classed, followed.classed)
-    for name in kept:
-        for label in followed.columns.get(name, ()):
+    recorded = followed.columns if followed.recorded is None else followed.recorded
+    for name, labels in (*((name, recorded.get(name, ())) for name in kept), *followed.stopping.items()):
+        for label in labels:
             classed[label].add(column_key(name))
     # Half of a vote is for the classes of columns. The outputs of an intent share it.
     return packed(governance, classed, VOTE_BYTES_MAX // 2 // len(case.intent.body.classes))

@@ -29,7 +29,8 @@ from comity.attestation.judgement.crossing import (
     heard_here,
 )
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.judgement.inherited_classes import classes_to_record, follow
+from comity.attestation.judgement.export_classes import classes_of_output
+from comity.attestation.judgement.inherited_classes import classes_to_record
 from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
@@ -360,7 +361,7 @@ def _judge_class(
         approvals=facts.approvals,
         input_checks=_input_checks(facts, inputs),
         policies=facts.policies,
-        followed=follow(case, group, sources, facts.relied),
+        followed=classes_of_output(case, group, sources, facts.relied),
         code=code,
         vouched=not unvouched,
     )
@@ -447,7 +448,9 @@ def _with_column_classes(
     """
     case, group = facts.case, request.group
     classes, problem = classes_to_record(case, group, request.followed, outcome)
-    if facts.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
+    if facts.adverse.struck and request.followed != classes_of_output(
+        case, group, request.inputs, case.relied
+    ):
         # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
         problem = problem or defer("release_struck", asset=group.asset)
     if problem is not None:
@@ -525,8 +528,10 @@ def _class_findings(facts: _CaseFacts, index: int, group: ItemClass) -> list[Fin
     if len(group.columns) != len(set(group.columns)):
         findings.append(refuse("column_twice", asset=group.asset))
     rules = case.governance.rules_for(group.asset)
-    if not group.columns and any(rule.columns for rule in rules):
-        # If signed policy classes columns, an intent cannot evade it by declaring no columns.
+    # If signed policy classes or lists columns, an intent cannot evade it by declaring no columns.
+    evades_classes = group.has_any_column() and any(rule.columns for rule in rules)
+    evades_list = not group.listed and case.governance.list_for(group.asset) is not None
+    if evades_classes or evades_list:
         findings.append(refuse("columns_undeclared", asset=group.asset))
     if facts.chain is not None:
         problem = bound_problem(

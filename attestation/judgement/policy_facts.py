@@ -85,7 +85,8 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
         except DecodeError:
             # These rules compiled when the policy was admitted, but an earlier engine did that.
             return Fault("policy_fault", f"the rules of {owner} do not compile")
-        outcome = evaluate(rules, policy_request(classing, request))
+        # No line of an export lifts an owner's rule.
+        outcome = evaluate(rules, replace(policy_request(classing, request), export=None))
         if isinstance(outcome, PolicyFault):
             return Fault("policy_fault", f"{outcome.code} in the rules of {owner}")
         workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
@@ -128,6 +129,8 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
         columns=columns,
         undeclared=followed.undeclared(needed),
         names_columns=bundle.edition >= Edition.THIRD,
+        export=bundle.export_for(group.asset),
+        notes=group.column_notes,
         items=len(group.items),
         delegators=tuple(link.body.subject for link in chain.links[1:]) if chain is not None else (),
         context=ContextFacts(

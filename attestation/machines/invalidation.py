@@ -213,7 +213,11 @@ def _can_roll_back(
         return False
     withheld = set(permitted.columns_withheld(holdings.get))
     before = _standing_before(holdings, version)
-    return before is not None and is_cleared(before) and _keeps_to_permit(before, version, withheld)
+    if before is None:
+        return False
+    if permitted.group.listed:
+        withheld.update(permitted.columns_beyond(before.body.content.columns))
+    return is_cleared(before) and _keeps_to_permit(before, version, withheld)
 
 
 def _keeps_to_permit(before: VersionRecord, later: VersionRecord, withheld: set[str]) -> bool:

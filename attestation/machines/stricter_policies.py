@@ -9,7 +9,7 @@ Spec: docs/spec/policy.md section 8.1.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import AssumedNeeds, CompiledPolicy, Governance
@@ -217,13 +217,22 @@ def _outcomes(
     if state is None:
         return []
     classing = next((bundle for bundle in bundles if bundle.rule_for(asset) is not None), bundles[0])
-    to_evaluate = [(bundle.rules, bundle) for bundle in bundles]
-    to_evaluate += [(compile_rules(rules.body.rules), classing) for rules in owners if rules.body.rules]
-    outcomes = (
-        evaluate(rules, _policy_request(holdings, governance, bundle, version, intent, state))
-        for rules, bundle in to_evaluate
+    notes = tuple(
+        note for group in intent.body.classes if group.asset == asset for note in group.column_notes
     )
-    notes = [note for group in intent.body.classes if group.asset == asset for note in group.column_notes]
+    to_evaluate = [(bundle.rules, bundle, bundle.export_for(asset)) for bundle in bundles]
+    to_evaluate += [(compile_rules(rules.body.rules), classing, None) for rules in owners if rules.body.rules]
+    outcomes = (
+        evaluate(
+            rules,
+            replace(
+                _policy_request(holdings, governance, bundle, version, intent, state),
+                export=export,
+                notes=notes,
+            ),
+        )
+        for rules, bundle, export in to_evaluate
+    )
     return [with_copies(outcome, notes) for outcome in outcomes if not isinstance(outcome, PolicyFault)]
 
 

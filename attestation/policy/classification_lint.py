@@ -58,7 +58,7 @@ def classification_doubts(
             doubts.append(doubt)
         doubts += _column_doubts(index, rule)
     policies = (policy, *others)
-    rules = [rule for bundle in policies for rule in bundle.assets]
+    rules = [rule for bundle in policies for rule in bundle.entries()]
     doubts += _class_doubts(policy, policies, rules)
     return [*doubts, *_purpose_doubts(policy, rules), *_release_doubts(policy, rules)]
 
@@ -192,9 +192,9 @@ def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetR
     named = {name for bundle in policies for name in names_in_rules(bundle.rules, "data class")}
     used = [above for rule in rules for above in classes_above([rule.data_class], {})]
     data = _misspelt(named, used)
-    used = [column.column_class for rule in policy.assets for column in rule.classed()]
+    used = [column.column_class for rule in policy.entries() for column in rule.classed()]
     columns = _misspelt(names_in_rules(policy.rules, "column class"), used)
-    for index, rule in enumerate(policy.assets):
+    for index, rule in enumerate(policy.entries()):
         wrong = next((above for above in classes_above([rule.data_class], {}) if above in data), "")
         if wrong:
             meant = data[wrong] + rule.data_class[len(wrong) :]

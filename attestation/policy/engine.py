@@ -22,8 +22,11 @@ import cedarpy
 import msgspec
 
 from comity.attestation.policy.classed_obligations import with_columns
+from comity.attestation.policy.exports import COLUMNS_LISTED, COLUMNS_UNLISTED, PERSONAL_KEPT, lines_of
 from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
+from comity.protocol.bodies.execution import ColumnNote
+from comity.protocol.bodies.governance import Export
 from comity.protocol.bodies.outcome import (
     Cause,
     Extent,
@@ -37,7 +40,7 @@ from comity.protocol.bodies.outcome import (
     ranges_of,
     union,
 )
-from comity.protocol.deciding.column_classes import WITHOUT_CLASS
+from comity.protocol.deciding.column_classes import PERSONAL, WITHOUT_CLASS
 from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
@@ -137,6 +140,9 @@ class ColumnFacts:
         _check(type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` of no name")
         _check_names("column", (self.column_class,))
         _check(type(self.named) is bool, "`named` of no truth value")
+
+    def classes(self) -> set[str]:
+        return {self.column_class, *(name for name, _ in self.followed)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +247,8 @@ class PolicyRequest:
         rows_by: the column that partitions the asset's rows, or empty.
         delegators: SPIFFE ids of those above the subject in its chain, its own delegator first.
         names_columns: whether an obligation about values names columns in place of their class.
+        export: the export of the asset's entry in the policy whose rules are evaluated.
+        notes: the intent's notes on the columns. They name the copies of replaced columns.
 
     Raises:
         LocalProtocolError: a fact has another type, or is beyond its bound.
@@ -262,6 +270,8 @@ class PolicyRequest:
     delegators: tuple[str, ...] = ()
     undeclared: tuple[ColumnFacts, ...] = ()
     names_columns: bool = False
+    export: Export | None = None
+    notes: tuple[ColumnNote, ...] = ()
 
     def __post_init__(self) -> None:
         _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
@@ -451,8 +461,22 @@ class _Evaluation:
         for index, column in enumerate(self._columns):
             for name, _ in column.followed:
                 self._groups.setdefault((name, column.named), []).append(index)
+        self._decided = self._decided_columns()
         self._hit: dict[_Group, set[str]] = {}
         """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
+
+    def _decided_columns(self) -> set[int]:
+        """The columns that leave by a line of the export, although they have a class."""
+        export, notes = self._request.export, self._request.notes
+        if export is None:
+            return set()
+        lines, classed = lines_of(export), enumerate(self._columns)
+        if not export.any_column and not export.columns:
+            # No column is permitted. The classes are those of inputs, which the step may send unseen.
+            return {index for index, _ in classed}
+        declared = enumerate(self._request.columns)
+        copies = [note for note in notes if note.copy_of]
+        return {index for index, column in declared if lines.decides(column.name, column.classes(), copies)}
 
     def outcome(self) -> Outcome:
         problem = engine_problem(_cedar_version())
@@ -467,6 +491,7 @@ class _Evaluation:
         self._judge_whole(findings)
         if self._groups:
             self._judge_columns(findings)
+        self._apply_list(findings)
         return self._conclude(findings)
 
     def _judge_whole(self, findings: _Findings) -> None:
@@ -491,9 +516,40 @@ class _Evaluation:
                 findings.excluded.update(indices)
             for rule in satisfied:
                 if rule.effect == "forbid":
-                    findings.add(rule, indices)
-                    if rule.effects.mode is Mode.RESTRICT:
-                        findings.excluded.update(indices)
+                    self._forbid(rule, indices, findings)
+
+    def _forbid(self, rule: Rule, indices: list[int], findings: _Findings) -> None:
+        if rule.effects.mode is not Mode.RESTRICT:
+            findings.add(rule, indices)
+            return
+        export = self._request.export
+        is_lifted = export is not None and rule.id in export.lifts
+        if is_lifted:
+            indices = [index for index in indices if index not in self._decided]
+        if indices:
+            findings.add(rule, indices)
+            findings.excluded.update(indices)
+
+    def _apply_list(self, findings: _Findings) -> None:
+        """Withhold the columns that an export does not list, and the personal ones that none of its lines decides."""
+        export = self._request.export
+        if export is None:
+            return
+        if export.any_column:
+            return
+        lines, columns = lines_of(export), dict(enumerate(self._request.columns))
+        findings.lower(Mode.RESTRICT)
+        findings.causes.append(Cause(code=COLUMNS_LISTED if export.columns else COLUMNS_UNLISTED))
+        findings.excluded.update(index for index, column in columns.items() if not lines.lists(column.name))
+        personal = {
+            index for index, column in columns.items() if PERSONAL in column.classes()
+        } - self._decided
+        if personal:
+            names = _names_that_fit(
+                [columns[index].name for index in sorted(personal)], CAUSE_COLUMNS_CHARS_MAX
+            )
+            findings.excluded.update(personal)
+            findings.causes.append(Cause(code=PERSONAL_KEPT, parameters={"columns": ",".join(names)}))
 
     def _oblige(self, rule: Rule, findings: _Findings) -> None:
         for obligation in rule.effects.obliges:

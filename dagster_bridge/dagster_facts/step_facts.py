@@ -7,7 +7,7 @@ the outermost graph node, so Comity's node sees one intent.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import dagster as dg
@@ -21,6 +21,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import (
 )
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
+from comity.dagster_bridge.dagster_facts.leaving_signs import signs_in_step
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import StepForm
@@ -70,7 +71,11 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
     assets_def = context.assets_def
     selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = resumed_runs(context.instance, context.dagster_run)
-    outputs = list(outputs_made(where, graph, keys, partitions, stores, unseen))
+    signs = signs_in_step(context, keys)
+    outputs = [
+        replace(output, sign=signs[output.asset]) if output.asset in signs else output
+        for output in outputs_made(where, graph, keys, partitions, stores, unseen)
+    ]
     inputs = inputs_read(where, graph, context.instance, keys, read, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
     form = StepForm(

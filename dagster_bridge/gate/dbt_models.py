@@ -54,6 +54,11 @@ class DbtModels:
             self._plan, models=models, left_out=left_out, sources=replace(code, assets=of_models)
         )
 
+    def observe(self, exports: Iterable[PermittedOutput]) -> None:
+        """Let dbt build as it would alone, and note the columns of some models."""
+        models = {self.ids[output.asset.partition("/")[2]]: output for output in exports}
+        self._plan = replace(self._plan, models=models, in_audit_mode=True)
+
     def governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
         """The command that runs dbt under the plan.
 

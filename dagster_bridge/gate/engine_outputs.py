@@ -16,6 +16,7 @@ from comity.dagster_bridge.gate.managed_output import slots_of
 from comity.node.client import TermForm
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, refusing
+from comity.steps.engines.exports import noting
 from comity.steps.engines.table import Query
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.storage.port import MeasuredVersion
@@ -58,9 +59,9 @@ class TableOutput(EngineOutput):
         super().apply()
 
     def publish(self) -> PublishResult:
-        return self._step.tables.publish(
-            self._context, self._key, cast("Query", self.value), self.permitted, self._step.answer
-        )
+        step, query = self._step, cast("Query", self.value)
+        with noting(self.permitted[0], step.exports.note) as note:
+            return step.tables.publish(self._context, self._key, query, self.permitted, step.answer, note)
 
     def look(self) -> Mapping[str, MeasuredVersion]:
         under_permit = cast("OutputUnderPermit", self._step.under_permit(self._context, self._key))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -23,6 +23,7 @@ from comity.protocol.writing.identifiers import sha256
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.port import Engine
 from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
@@ -136,8 +137,9 @@ class EngineTables:
         query: Query,
         permitted: Sequence[PermittedOutput],
         answer: StepAnswer | None,
+        note: Callable[[Engine, str], None] | None = None,
     ) -> PublishResult:
-        """Write the table of a query. Without a permit, all of it is written.
+        """Write the table of a query. Without a permit, all of it is written. `note` is as in `publishing.publish`.
 
         Raises:
             WriteRefused: this is a developer's trial, or the query fails or does not fit the table or permit. Under a
@@ -156,7 +158,7 @@ class EngineTables:
                 self._require_only_inputs_read(context, key, target, query)
             filters = _partition_filters(context, key, target)
             subject = subject_column(metadata_in(context, key))
-            return publish(target, query, next(iter(permitted), None), filters, subject)
+            return publish(target, query, next(iter(permitted), None), filters, subject, note)
 
     def _require_only_inputs_read(
         self, context: StepExecutionContext, key: dg.AssetKey, target: Target, query: Query

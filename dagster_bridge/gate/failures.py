@@ -111,10 +111,8 @@ def term_values(terms: Sequence[TermForm]) -> list[dict[str, object]]:
     return [msgspec.to_builtins(term) for term in terms]
 
 
-def codes_of(failure: GovernanceFailure) -> list[str]:
-    """The codes of the causes of a failure."""
-    causes: Any = failure.metadata[CAUSES].value
-    return [cause["code"] for cause in causes]
+def causes_of(failure: GovernanceFailure) -> list[TermForm]:
+    return msgspec.convert(failure.metadata[CAUSES].value, list[TermForm])
 
 
 _FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {

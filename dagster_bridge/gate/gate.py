@@ -43,11 +43,12 @@ from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
 from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
+from comity.dagster_bridge.gate.exports import ObservedStep, note_model, send_if_unseen, warn_of_own_writes
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
     GovernanceFailure,
     as_failures,
-    codes_of,
+    causes_of,
     shorten_trace,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
@@ -78,7 +79,6 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
-from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import with_sources
@@ -87,7 +87,6 @@ from comity.steps.node_access.launch_tickets import Requester, TicketFacts, auth
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment
-from comity.steps.project_stores.enforceable import NO_ROWS
 from comity.steps.project_stores.kept_content import DataPlace
 
 STEPS_MAX: Final = 1_024
@@ -139,7 +138,7 @@ class _CachedAnswer:
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     asked: bool = False
-    in_audit_mode: bool = False
+    observed: ObservedStep | None = None
     stated: frozenset[str] = frozenset()
     step: GovernedStep | None = None
 
@@ -181,6 +180,7 @@ class Gate:
             step.begin(context)
             if step.has_permit:
                 note_inputs_of_graph(step, context)
+                warn_of_own_writes(step, context)
         elif in_test():
             say_ungoverned(context)
         return WatchedResults(context, step, self.names)
@@ -198,10 +198,11 @@ class Gate:
         key = context.step.step_output_named(output.output_name).properties.asset_key
         if key is None:
             return output
-        if self._cached_answer(context).in_audit_mode and not isinstance(output.value, NO_ROWS):
-            report_contact_columns(self.client(), name_in(context, key), lambda: output.value)
+        if observed := self._cached_answer(context).observed:
+            observed.look_at(name_in(context, key), output.value)
         if step is None or not step.has_permit:
             return output
+        send_if_unseen(step, context, key, output.value)
         outcome_before = step.answer.outcome
         output = compared(step, context, key, output)
         if step.answer.outcome != outcome_before:
@@ -211,11 +212,17 @@ class Gate:
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
         step = self.step(context)
+        if observed := self._cached_answer(context).observed:
+            return observed.dbt_command(context, command)
         if step is None or not step.has_permit or step.dbt is None:
             return command
         return step.dbt.governed_command(
             command, next((output.values for output in step.answer.outputs), None)
         )
+
+    def observed(self, context: StepExecutionContext) -> ObservedStep | None:
+        """The step, if it runs in audit mode."""
+        return self._cached_answer(context).observed
 
     def failed(self, context: StepExecutionContext, error: BaseException) -> None:
         """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
@@ -232,10 +239,12 @@ class Gate:
         self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
     ) -> None:
         """Tell the node that a step has failed, and of the refusals that only this process or dbt knows."""
-        codes = codes_of(error) if isinstance(error, GovernanceFailure) else []
+        causes = causes_of(error) if isinstance(error, GovernanceFailure) else []
+        codes = [cause.code for cause in causes]
         run, key = context.run_id, context.step.key
         if step is not None:
             step.say_failed(codes)
+            step.exports.note_stop(causes)
         if isinstance(error, GovernanceFailure):
             if error.local:
                 outputs = sorted(assets_concerned(context)[0])
@@ -243,6 +252,8 @@ class Gate:
         elif step is not None:
             problems = step.dbt.problems() if step.dbt is not None else {}
             for model, problem in problems.items():
+                note_model(step, model)
+                step.exports.note_stop([problem])
                 say_refused(self.client(), RefusalForm(run, key, [model], problem.message, [problem.code]))
             step.explain(error, key, partial(columns_withheld, context))
 
@@ -393,7 +404,8 @@ class Gate:
             if not isinstance(exc, DENIED) and self._is_in_audit_mode(facts):
                 return None
             raise not_asked(step_key, exc) from exc
-        self._cached_answer(context).in_audit_mode = answer.in_audit_mode
+        if answer.in_audit_mode:
+            self._cached_answer(context).observed = ObservedStep(client, form, answer)
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
         if answer.outcome in GOES_AHEAD:

@@ -41,11 +41,11 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing
+from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
-from comity.steps.project_stores.enforceable import OutputUnderPermit
+from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, no_table
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
 from comity.steps.storage.port import Slot
 
@@ -399,8 +399,9 @@ class GovernedStep(Course):
         if self.answer.apart and self.unbound.previews == "refuse":
             for name, writer in written_in_place(context):
                 self.require_apart(name, writer)
+        unseen = self._require_sendable(context, in_engines)
         require_enforceable(
-            context, lambda key: None if key in in_engines else self.under_permit(context, key)
+            context, lambda key: None if key in in_engines | unseen else self.under_permit(context, key)
         )
         starting: list[PermittedOutput] = []
         for output_name, key in self.outputs_of(context):
@@ -417,6 +418,23 @@ class GovernedStep(Course):
                 self.note_place(context, key, place, writer_of(context, output_name))
             starting += outputs
         return starting
+
+    def _require_sendable(
+        self, context: StepExecutionContext, in_engines: set[dg.AssetKey]
+    ) -> set[dg.AssetKey]:
+        """The exports whose functions return no table. Raises `WriteRefused` unless they read only closed exports."""
+        unseen: set[dg.AssetKey] = set()
+        for origin in origins_of(context):
+            under_permit = None if origin.key in in_engines else self.under_permit(context, origin.key)
+            if under_permit is None or not under_permit.permitted.has_list:
+                continue
+            if issubclass(kind := origin.kind(), NO_ROWS):
+                with refusing(
+                    WriteRefused, f"the work on {name_in(context, origin.key)} does not begin", self.answer
+                ):
+                    self.exports.require_sendable(under_permit.permitted, self.answer, no_table(kind))
+                unseen.add(origin.key)
+        return unseen
 
     def _prepare_inner_op(self, context: StepExecutionContext) -> list[PermittedOutput]:
         """Return all permitted outputs of the graph around this op, and note those that can be copied and sealed.

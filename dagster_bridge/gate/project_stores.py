@@ -8,7 +8,7 @@ If the node records nothing, the data stay in the store, but no governed step ac
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from types import NoneType
@@ -38,6 +38,7 @@ from comity.dagster_bridge.gate.compared_values import with_value
 from comity.dagster_bridge.gate.dbt_models import say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
+from comity.dagster_bridge.gate.exports import note_model
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
@@ -278,7 +279,10 @@ class ProjectStores:
             if self.keeps(step_context, output):
                 with as_storing(step_context, output.output_name), as_failures():
                     tables = cast("Gate", gate).tables(step_context)
-                    tables.publish(step_context, context.asset_key, output.value, (), None)
+                    observed = cast("Gate", gate).observed(step_context)
+                    name = name_in(step_context, context.asset_key)
+                    with observed.noting(name) if observed is not None else nullcontext() as note:
+                        tables.publish(step_context, context.asset_key, output.value, (), None, note)
             return
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():
@@ -341,6 +345,7 @@ def _hand_over_stored(
     built = step.dbt.built(name) if step.dbt is not None else None
     if built is not None:
         say_set_aside(context.log, name, built)
+        note_model(step, name)
         kept_output = ModelOutput(step, slots_of(context, key), built)
     elif step.dbt is not None:
         # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.

@@ -24,15 +24,12 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
     schema_columns,
 )
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
+from comity.dagster_bridge.dagster_facts.leaving_signs import dbt_folder, is_published, store_words
 from comity.dagster_bridge.dagster_facts.returned_values import syntax_of
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
 from comity.steps.project_stores.enforceable import NO_ROWS
-from comity.steps.storage.exchange.partner_copies import published_by
 
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
 """Metadata with all columns of a table that was made. Dagster's IO managers for databases use the second name."""
-_PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
-"""Settings of an IO manager that say where it writes."""
 _TABLES: Final = frozenset({"DataFrame", "table"})
 """Functions that make a table from a dict of its columns."""
 _SAME_COLUMNS: Final = frozenset(
@@ -57,6 +54,7 @@ class MadeTable:
         store: the key, the class and the places of its IO manager; empty for the default one.
         traced: whether its SQL or its definition says which columns each of its columns is made from.
         tableless: whether Comity certainly gets no table or query from which it could drop a column.
+        folder: the folder of a dbt model within its project.
     """
 
     asset: str
@@ -69,6 +67,7 @@ class MadeTable:
     parents: Sequence[str] = ()
     traced: bool = False
     tableless: bool = False
+    folder: str = ""
 
 
 def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[MadeTable]:
@@ -89,21 +88,15 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
                 node.group_name or "",
                 columns,
                 () if columns else sorted({*declared, *(_words_in_sql(node.metadata) or code[1])}),
-                published_by(getattr(manager, "publish", None) or (), path) is not None,
+                is_published(manager, path),
                 bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
-                () if manager_key == IO_MANAGER else _store_words(manager_key, manager),
+                store_words(manager_key, manager),
                 sorted("/".join(parent.path) for parent in node.parent_keys),
                 bool(_words_in_sql(node.metadata)) or COLUMN_LINEAGE in node.metadata,
                 _gives_no_table(assets, output, node.metadata),
+                dbt_folder(node.metadata),
             )
     return [tables[path] for path in sorted(tables)]
-
-
-def _store_words(key: str, manager: object) -> list[str]:
-    """The key and the class of an IO manager, and the settings that say where it writes."""
-    fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
-    places = [str(getattr(manager, name, "")) for name in fields if _PLACES.search(name)]
-    return [key, type(manager).__name__, *places]
 
 
 # Columns

@@ -25,6 +25,7 @@ from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
 from comity.node.client.column_forms import ContactColumns
+from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
@@ -51,6 +52,7 @@ from comity.node.facts.compared_columns import compared_columns
 from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
+from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
 from comity.node.intents.drafting.shares import audit_mode_shares, is_step_in_audit_mode
 from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
@@ -62,6 +64,7 @@ from comity.node.intents.work import (
     verifications,
     withdrawal_periods,
 )
+from comity.node.intents.work.column_notes import note_returned
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.notify import lineage_outbox
@@ -88,7 +91,10 @@ async def submit(at: At, form: StepForm) -> Response:
         follow_audit_mode(at.core)
         is_observed = is_step_in_audit_mode(at.core, form)
         is_strict = config.require_published_rules and not is_observed
-        return is_observed, *at.project_rules.check(at.core, form, is_strict=is_strict)
+        warnings, causes = at.project_rules.check(at.core, form, is_strict=is_strict)
+        if is_observed or form.follows:
+            return is_observed, warnings, causes
+        return False, [*warnings, *open_exports(at.core, form)], causes or stop_unmatched(at.core, form)
 
     is_observed, warnings, causes = await at.service.call(checked)
     form = replace(form, policies=[])
@@ -120,7 +126,10 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
         log.warning("observation_failed", step=form.step, detail=str(exc))
-    return StepAnswer(intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True)
+    exports = await at.service.call(exports_among, core, form)
+    return StepAnswer(
+        intent="", outcome="ungoverned", governed_inputs=[], in_audit_mode=True, exports=exports
+    )
 
 
 @routes.get("/steps/{intent}", answer_named("StepAnswer"))
@@ -146,6 +155,13 @@ async def contact_columns(at: At, form: ContactColumns) -> Response:
     # A worker's token must cover the asset, as for a refusal.
     await at.admit(RefusalForm("", "", [form.asset], ""))
     return await at.answer(note_contact_columns, at.core, form)
+
+
+@routes.post("/returned-columns", answer_named("ReturnedColumns"))
+async def returned_columns(at: At, form: ReturnedColumns) -> Response:
+    """Note the columns that a step has returned for an export."""
+    await at.admit(RefusalForm("", "", [form.asset], ""))
+    return await at.answer(note_returned, at.core, form)
 
 
 @routes.post("/reads", answer_named("ReadAnswer"))

@@ -42,6 +42,7 @@ from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
 from comity.node.views.audit_mode_report import report as observation_report
 from comity.node.views.departures import departure
+from comity.node.views.exports import exports_of
 from comity.node.views.member_problems import undecidable
 from comity.node.views.request_facts import request_facts
 from comity.node.views.result_facts import result_details
@@ -287,6 +288,12 @@ async def made_from(at: In, name: str, since: Unsigned = 0, before: Unsigned = I
 async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
     """The decisions that steps in audit mode would have received."""
     return await at.answer(observation_report, at.core, pattern, since)
+
+
+@routes.get("/exports", answer_named("Exports"))
+async def exports(at: In) -> Response:
+    """The own exports with their kept, replaced, withheld and undecided columns."""
+    return await at.answer(exports_of, at.core)
 
 
 @routes.get("/owner-policies", list_named("OwnerPolicyEntry"))

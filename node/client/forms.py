@@ -15,10 +15,11 @@ from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_forms import ColumnCopy
 from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
+from comity.node.client.export_forms import ExportTerms
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.deciding.column_classes import names_without
+from comity.protocol.deciding.column_classes import names_among, names_without
 from comity.protocol.deciding.execution_modes import Way
 
 ParameterForm: TypeAlias = int | str
@@ -137,6 +138,8 @@ class OutputForm:
     """Whether rows of earlier versions may stay in the table. Its columns then keep their classes."""
     is_unseen: bool = False
     """Whether nobody will compare the output with `columns`. It then also has the classed columns of its inputs."""
+    sign: str = ""
+    """Why the asset seems to leave the organization, by more than its name. A closed policy then needs its entry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,13 +284,30 @@ class PermittedOutput:
     """The columns of inputs that the output has under another name."""
     exempt: list[str] = field(default_factory=list[str], compare=False)
     """The columns that it may have although `withheld_keys` match them."""
+    export: ExportTerms | None = None
+    """The further terms of an output that leaves the organization."""
+
+    @property
+    def has_list(self) -> bool:
+        """Whether `columns` are an export's list. They count in any letter case, and an empty list allows none."""
+        return self.export is not None and self.export.has_list
 
     def allowed(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
+        if self.has_list:
+            return names_among(names, self.columns)
         if self.withheld_keys:
             return names_without(names, bytes.fromhex(self.withheld_keys), self.exempt)
         listed = set(self.columns)
         return [name for name in names if name in listed or (self.all_columns and not listed)]
+
+    def columns_to_describe(self, names: list[str]) -> list[str]:
+        """The columns of an export that nobody has decided on, and whose shape the node lacks."""
+        if self.export is None or self.export.kind == "any":
+            return []
+        kept = self.columns if self.has_list else []
+        known = set(names_among(names, (*kept, *self.export.withhold, *self.export.noted)))
+        return [name for name in names if name not in known]
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,8 +388,12 @@ class StepAnswer:
     """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     """The copies of classed columns that the intent names."""
+    closed_inputs: list[str] = field(default_factory=list[str])
+    """If a permitted step makes a closed export: the whole ids of the inputs whose versions are closed exports."""
     in_audit_mode: bool = False
     """Whether the step is `ungoverned` because of audit mode."""
+    exports: list[str] = field(default_factory=list[str])
+    """In audit mode: the whole ids of the outputs that are exports or seem to be. The step notes their columns."""
     warnings: list[str] = field(default_factory=list[str])
     """Sentences for the step's log. Only the answer to a submission has them."""
 

@@ -32,6 +32,7 @@ from comity.node.client.connections import (
     UnixAddress,
     WorkerAccess,
 )
+from comity.node.client.export_forms import Exports, ReturnedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
@@ -267,6 +268,14 @@ class NodeClient:
     def contact_columns(self, form: ContactColumns) -> ContactColumns:
         """Name the columns of an output in audit mode whose values look personal."""
         return self._post("/v1/contact-columns", form, ContactColumns)
+
+    def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
+        """Note the columns that a step has returned for an export."""
+        return self._post("/v1/returned-columns", form, ReturnedColumns)
+
+    def exports(self) -> Exports:
+        """The own exports with their kept, replaced, withheld and undecided columns."""
+        return self._get("/v1/exports", Exports)
 
     def read(self, form: ReadForm) -> ReadAnswer:
         """Have the node verify an input's bytes before you deserialise them."""

@@ -39,5 +39,5 @@ def plain_output(output: PermittedOutput) -> PermittedPart:
     """A permitted output for people, without the keys of columns: only the bridge can use those."""
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
-    del part["exempt"]
+    del part["exempt"], part["export"]
     return cast("PermittedPart", part)

@@ -21,7 +21,15 @@ from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
 from comity.node.coalition.table_terms import terms_in_words
 from comity.node.coalition.verifying import CoalitionStanding, verified
 from comity.node.messages.sentences import need_sentence, obligation_sentence
-from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Recognition, Taxonomy
+from comity.protocol.bodies.governance import (
+    AssetRule,
+    ColumnClass,
+    Epoch,
+    Export,
+    Policy,
+    Recognition,
+    Taxonomy,
+)
 from comity.protocol.bodies.outcome import Need, Obligation
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.terms import Terms
@@ -196,6 +204,8 @@ def _policy(record: SignedRecord) -> Plain:
             for r in policy.releases
         ],
         "sealed": list(policy.sealed),
+        "closed": list(policy.closed),
+        "column_classes": _classes(policy.column_classes),
         "recognises": [_recognition(entry) for entry in policy.recognises],
         "tables": [_table(terms) for terms in policy.tables],
         "text": policy.rules,
@@ -252,8 +262,24 @@ def _asset(rule: AssetRule) -> Plain:
         "data_class": rule.data_class,
         "rows_by": rule.rows_by,
         "unbound": rule.reads_unbound(),
-        "columns": [{"name": c.name, "class": c.column_class} for c in rule.columns],
-        "column_classes": [{"name": c.name, "class": c.column_class} for c in rule.column_classes],
+        "columns": _classes(rule.columns),
+        "column_classes": _classes(rule.column_classes),
+    } | ({"export": _export(rule.export)} if rule.export is not None else {})
+
+
+def _classes(columns: Iterable[ColumnClass]) -> list[Plain]:
+    return [{"name": column.name, "class": column.column_class} for column in columns]
+
+
+def _export(export: Export) -> Plain:
+    """The lines of an export, by their names in `policy.toml`."""
+    return {
+        "keep": ["*"] if export.any_column else list(export.columns),
+        "keep_personal": list(export.personal),
+        "plain": list(export.plain),
+        "replaced": [*export.replaced, *(f"class:{name}" for name in export.replaced_classes)],
+        "lifts": list(export.lifts),
+        "withhold": list(export.withheld),
     }
 
 
@@ -311,7 +337,15 @@ def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
         # The first rule whose pattern matches an asset holds for it.
         rows.append(_change("order of assets", name, "changed", order[0], order[1]))
     rows += _list_changes("purpose", "name", old["purposes"], new["purposes"], prefix=f"{name}/")
-    for what in ("weight_min", "observation_weight", "observers", "releases", "sealed"):
+    for what in (
+        "weight_min",
+        "observation_weight",
+        "observers",
+        "releases",
+        "sealed",
+        "closed",
+        "column_classes",
+    ):
         if old[what] != new[what]:
             rows.append(_change(what, name, "changed", old[what], new[what]))
     return rows

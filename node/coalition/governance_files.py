@@ -19,6 +19,7 @@ from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.nesting_guard import LintProblem
 from comity.node.client.governance_forms import DraftForm
+from comity.node.coalition.export_lines import with_exports
 from comity.node.coalition.policy_file_keys import (
     WANTED,
     WANTED_OF_POLICY,
@@ -57,10 +58,11 @@ from comity.protocol.writing.encoding import Form, encode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import (
     AssetPattern,
+    Code,
     has_form,
 )
 from comity.protocol.writing.spelling import column_spelled, pattern_spelled
-from comity.protocol.writing.toml_document import POLICY, TAXONOMY, TomlDocument, decode_text, parse_toml
+from comity.protocol.writing.toml_document import POLICY, TAXONOMY, Key, TomlDocument, decode_text, parse_toml
 
 FILE_BYTES_MAX: Final = 1_048_576
 """A classification of a thousand assets with their columns: as large as a body."""
@@ -193,6 +195,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     document = parse_toml(_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
     document.require_kind(POLICY)
     read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
+    shared = _shared_classes(document, read)
     assets = tuple(
         AssetRule(
             pattern=_pattern(document, position, e.pattern),
@@ -201,7 +204,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             rows_by=e.rows_by,
             unbound=e.unbound is True,
             bound=e.unbound is False,
-            column_classes=_column_classes(document, position, read),
+            column_classes=(*shared, *_column_classes(document, position, read)),
         )
         for position, e in enumerate(read.assets)
     )
@@ -209,6 +212,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         _require_no_cedar(document, path.parent / f"{path.stem}.cedar", texts)
     rules_path = path.parent / read.rules if read.rules else path
     written = read_rules(rules_path, texts) if read.rules else standard_rules(assets)
+    assets = with_exports(document, read, assets, written)
     lines = compile_lines(document, read.assets, assets, written)
     rules = written + lines.rules
     standard = {rule: text for rule, text in STANDARD_SENTENCES.items() if not read.rules and rule in written}
@@ -222,7 +226,9 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         salt=secrets.token_bytes(SALT_BYTES),
         language="cedar-4",
         rules=rules,
-        assets=lines.assets + entries_for(tables, assets),
+        assets=(*(_without(entry, shared) for entry in lines.assets), *entries_for(tables, assets)),
+        closed=tuple(sorted(set(read.closed))),
+        column_classes=shared,
         purposes=tuple(
             Purpose(
                 name=e.name, columns=tuple(map(column_spelled, e.columns)), ways=least_harmful_first(e.ways)
@@ -246,10 +252,30 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         sealed=tuple(sorted(set(read.sealed))),
         recognises=_recognitions(document, path.parent, read.recognises, texts),
         tables=tables,
-        critical=tuple(name for name in ("recognises", "sealed", "tables") if getattr(read, name)),
+        critical=tuple(name for name, is_used in _newer_fields(read, assets, shared).items() if is_used),
     )
     lines.check(policy)
     return PolicySource(read.name, policy, rules_path, lines)
+
+
+def _newer_fields(
+    read: PolicyFile, assets: Iterable[AssetRule], shared: Sequence[ColumnClass]
+) -> dict[str, object]:
+    """The fields that earlier releases do not know, each with a true value if the policy uses it."""
+    return {
+        "closed": read.closed or any(entry.export for entry in assets),
+        "column_classes": shared,
+        "recognises": read.recognises,
+        "sealed": read.sealed,
+        "tables": read.tables,
+    }
+
+
+def _without(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
+    """An entry as it is published. The policy has the classes of all entries once."""
+    common = set(shared)
+    own = tuple(column for column in entry.column_classes if column not in common)
+    return msgspec.structs.replace(entry, column_classes=own)
 
 
 def _require_approvals(document: TomlDocument, read: PolicyFile) -> None:
@@ -296,25 +322,40 @@ def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> 
     tables: list[tuple[tuple[str | int, ...], ByClass]] = [
         (("column_classes", name), table)
         for name, table in read.column_classes.items()
-        if f"{entry.data_class}/".startswith(f"{name}/")
+        if isinstance(table, dict) and f"{entry.data_class}/".startswith(f"{name}/")
     ]
-    plain = entry.column_classes.get(PLAIN, ())
+    plain = (*entry.column_classes.get(PLAIN, ()), *entry.plain)
     classed: dict[ColumnClass, None] = {}
     for place, table in (*tables, (in_entry, entry.column_classes)):
         for kind, name in ((kind, name) for kind, names in table.items() for name in names):
-            is_wildcard = name.startswith(WILDCARD)
-            if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
-                text = (
-                    f"{name!r:.80} is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
-                )
-                raise document.error((*place, kind), text)
-            if kind == PLAIN and place != in_entry:
-                raise document.error((*place, kind), f"{PLAIN} belongs into the column_classes of an entry")
+            _require_classable(document, (*place, kind), name)
             if name not in plain:
                 classed[ColumnClass(column_spelled(name), kind)] = None
     # No wildcard gives a class to a column with such a name, and no step takes it for a copy.
     exempt = (ColumnClass(column_spelled(name), PLAIN) for name in plain if not name.startswith(WILDCARD))
     return (*classed, *dict.fromkeys(exempt))
+
+
+def _shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnClass, ...]:
+    """The classes right below `[column_classes]`. Raises as `_column_classes`."""
+    classed: dict[ColumnClass, None] = {}
+    for kind, names in read.column_classes.items():
+        for name in () if isinstance(names, dict) else names:
+            if not has_form(kind, Code):
+                raise document.error(("column_classes", kind), f"the class is not {WANTED['column_class']}")
+            _require_classable(document, ("column_classes", kind), name)
+            classed[ColumnClass(column_spelled(name), kind)] = None
+    return tuple(classed)
+
+
+def _require_classable(document: TomlDocument, key: Key, name: str) -> None:
+    """Check a name in the list of a class. The key ends with that class."""
+    is_wildcard = name.startswith(WILDCARD)
+    if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
+        text = f"{name!r:.80} is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
+        raise document.error(key, text)
+    if key[-1] == PLAIN and key[0] != "assets":
+        raise document.error(key, f"{PLAIN} belongs into the column_classes of an entry")
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:

@@ -2,7 +2,8 @@
 
 It works from the tables of an organization's Dagster projects or scripts, or writes general rules.
 The rules are proposals. Each entry has a comment that says why it is there, so that people can correct it. No entry
-lists all columns: assets that leave lose the columns with personal names, whichever columns they turn out to have.
+lists columns: people do that. Until then, an asset that leaves stores nothing under closed rules. Under open rules, it
+loses the columns with personal names. These are the rules of earlier releases, which scripts go on getting.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.policy.lint import names_in_rules
+from comity.node.client.export_signs import sign_of_leaving
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
@@ -36,11 +38,6 @@ TAXONOMY_FILE: Final = "taxonomy.toml"
 ENTRIES_MAX: Final = 1_000
 """A policy has at most 1,024 entries."""
 
-_LEAVING: Final = re.compile(
-    r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
-    r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
-)
-"""Names of assets, groups and stores that say that others get the data."""
 _ELSEWHERE: Final = re.compile(
     r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
 )
@@ -56,15 +53,26 @@ _POLICY: Final = """\
 # docs/policies.md of Comity explains it. After an edit, run: comity policy publish
 name = "main"
 rules = "policy.cedar"
-
+{closed}
 # The purpose of steps that name no other.
 [[purposes]]
 name = "operations"
 """
+_CLOSED: Final = """
+# An `outgoing` asset stores nothing until its entry lists the columns that may leave: keep = ["ward", "days"]
+# `comity policy review` writes these lists.
+closed = ["outgoing"]
+"""
+_NAMES_IN_ALL: Final = """\
+# These columns are personal in every asset, and so is a column that is made from one. An export stops if it keeps such
+# a column, until its entry has `mask`, `keep_personal` or `plain` for it. Add your own names, such as "diagnosis".
+# Letter case does not count, and "*email" matches each name whose last word is email: Email, contactEmail.
+[column_classes]
+"""
 _NAMES: Final = """\
 # These columns are personal in every `outgoing` asset. Add your own names, such as "diagnosis". Letter case does not
 # count, and "*email" matches each name whose last word is email: Email, contact_email, contactEmail.
-# If an earlier step renames such a column, list it below [column_classes.internal], too.
+# Any other column leaves. To let only listed columns leave, run: comity policy review
 [column_classes.outgoing]
 """
 _ENTRIES: Final = """\
@@ -72,6 +80,7 @@ _ENTRIES: Final = """\
 # data leave it. One more line changes a column, such as mask = { email = "hidden" } or drop = ["notes"].
 # Put a new entry above the entries with wider patterns.
 """
+_SHIPS: Final = "Its step gives Comity no table. It runs only if each of its inputs is an export with `keep`."
 _EFFECT: Final = """
 // A message or a payment cannot be undone, so somebody has to approve the step first.
 @id("irreversible") @mode("defer") @reason("cannot_be_taken_back") @needs("approval(class=data-protection-officer)")
@@ -93,18 +102,14 @@ class MadeTable(msgspec.Struct, frozen=True):
     parents: tuple[str, ...] = ()
     traced: bool = False
     tableless: bool = False
+    folder: str = ""
 
-    def leaves(self) -> str:
-        """Why others probably get the data; empty if nothing says so."""
-        if self.published:
-            return "its IO manager copies it for partners"
-        places = {"its name": self.asset, "its group": self.group}
-        if self.store:
-            places[f"its IO manager {self.store[0]}"] = re.sub(
-                r"([a-z])([A-Z])", r"\1_\2", " ".join(self.store)
-            )
-        matches = ((where, _LEAVING.search(text.lower())) for where, text in places.items())
-        return next((f"the word {match[2]} in {where}" for where, match in matches if match), "")
+    def leaves(self, *, is_closed: bool = False) -> str:
+        """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
+        folder = self.folder if is_closed else ""
+        return sign_of_leaving(
+            self.asset, group=self.group, folder=folder, store=self.store, published=self.published
+        )
 
     def is_elsewhere(self) -> bool:
         """Whether it is kept by a service, where others might read it."""
@@ -122,6 +127,7 @@ class Proposal:
         known: whether all of its columns are known.
         arriving: if it leaves: the personal columns that it has, or may get from the assets above it.
         reaches: the assets that leave, and may get its personal columns under names that SQL or metadata explain.
+        is_closed: whether the rules are closed. They class personal names in all assets, so no entry names any.
     """
 
     table: MadeTable
@@ -131,21 +137,25 @@ class Proposal:
     known: bool
     arriving: tuple[str, ...] = ()
     reaches: tuple[str, ...] = ()
+    is_closed: bool = False
 
     @classmethod
-    def of(cls, table: MadeTable, usual: Collection[str]) -> Proposal:
+    def of(cls, table: MadeTable, usual: Collection[str], *, is_closed: bool) -> Proposal:
         """The proposal for an asset. `usual` are the IO managers that keep most of the project's assets."""
-        personal, leaves = personal_columns(table.asset, table.columns or table.mentioned), table.leaves()
+        personal = personal_columns(table.asset, table.columns or table.mentioned)
+        leaves = table.leaves(is_closed=is_closed)
         elsewhere = not leaves and table.is_elsewhere() and table.store[0] not in usual
         may_leave = f"its IO manager {table.store[0]} writes to another service" if elsewhere else ""
-        return cls(table, personal, leaves, may_leave, bool(table.columns))
+        return cls(table, personal, leaves, may_leave, bool(table.columns), is_closed=is_closed)
 
     @property
     def is_outgoing(self) -> bool:
         """Whether the rules treat it as data that leave.
 
-        An asset without a table is refused then, so a personal column has to be in sight.
+        Open rules refuse such an asset if it has no table, so a personal column has to be in sight.
         """
+        if self.is_closed:
+            return bool(self.leaves)
         return bool(self.leaves) and (bool(self.arriving) or not self.table.tableless)
 
     @property
@@ -155,6 +165,8 @@ class Proposal:
 
     def named(self, listed: frozenset[bytes]) -> list[str]:
         """The personal columns that its own entry has to name. `listed` are the keys of its data class's names."""
+        if self.is_closed:
+            return []
         unlisted = [name for name in self.arriving if not _is_listed(name, listed)]
         return list(dict.fromkeys(map(_as_listed, (*unlisted, *(self.personal if self.reaches else ())))))
 
@@ -163,6 +175,10 @@ class Proposal:
         asset, columns = self.table.asset, ", ".join(self.arriving)
         if not self.leaves:
             return ""
+        if self.is_closed and self.table.tableless:
+            return f"{asset} gives Comity no table, so it runs only if each of its inputs is an export with `keep`."
+        if self.is_closed:
+            return f"{asset} stores nothing until its entry lists the columns that may leave."
         if self.table.tableless and self.is_outgoing:
             return f"The next run of {asset} is refused: Comity gets no table from which to drop {columns}."
         if self.table.tableless:
@@ -197,7 +213,13 @@ class Proposal:
     def _comments(self) -> Iterator[str]:
         if self.leaves:
             yield f"It probably leaves the organization: {self.leaves}."
-        if self.leaves and self.table.tableless:
+        if self.leaves and self.is_closed:
+            yield (
+                _SHIPS
+                if self.table.tableless
+                else 'List the columns that may leave, as in: keep = ["a", "b"]'
+            )
+        elif self.leaves and self.table.tableless:
             yield 'Its step gives Comity no table to drop columns from. Such a step is refused if it is "outgoing".'
         elif self.is_emptied:
             yield "All of its columns look personal, so nothing would be left of it. Mask or exempt a column."
@@ -205,7 +227,7 @@ class Proposal:
             yield f'Perhaps it leaves the organization: {self.may_leave}. If so, write "outgoing".'
         for column, what in self.personal.items():
             yield f"{'It has' if self.known else 'Its code names'} {column}, which looks like {what}."
-        if self.reaches:
+        if self.reaches and not self.is_closed:
             yield f"The class follows these columns to {first_of(self.reaches)}, also if SQL renames them."
 
 
@@ -228,11 +250,11 @@ def _listed_keys(proposals: Iterable[Proposal]) -> frozenset[bytes]:
     return _WILDCARD_KEYS.union(key_in_policy(column_spelled(name)) for name in _unlisted(proposals))
 
 
-def _personal_list(proposals: Iterable[Proposal]) -> str:
-    """The names that are personal in every outgoing asset: those of the project, and the usual ones."""
+def _personal_list(proposals: Iterable[Proposal], *, is_closed: bool) -> str:
+    """The names that are personal in every export, or in all assets: those of the project, and the usual ones."""
     of_project = "".join(f"    {quote(name)},  # found in this project\n" for name in _unlisted(proposals))
     usual = fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")
-    return f"{_NAMES}personal = [\n{of_project}{usual},\n]\n"
+    return f"{_NAMES_IN_ALL if is_closed else _NAMES}personal = [\n{of_project}{usual},\n]\n"
 
 
 def _trace_to_exports(proposals: Sequence[Proposal]) -> list[Proposal]:
@@ -273,7 +295,7 @@ def _ancestors(
 
 
 def proposed_files(
-    tables: Sequence[MadeTable], read: Collection[str]
+    tables: Sequence[MadeTable], read: Collection[str], *, is_closed: bool = False
 ) -> tuple[dict[str, str], list[Proposal]]:
     """The texts of the files, by their names, and the assets that people should look at.
 
@@ -283,7 +305,7 @@ def proposed_files(
     """
     stores = Counter(table.store[0] for table in tables if table.store)
     usual = {store for store, count in stores.items() if 2 * count > len(tables)}
-    proposals = _trace_to_exports([Proposal.of(table, usual) for table in tables])
+    proposals = _trace_to_exports([Proposal.of(table, usual, is_closed=is_closed) for table in tables])
     notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]
@@ -291,15 +313,17 @@ def proposed_files(
         rules.append(_EFFECT)
         sentences.append('irreversible = "Somebody has to approve a step that cannot be undone."')
     entries = _entries(notable, {table.asset for table in tables}, read)
-    policy = [_POLICY, _personal_list(notable), _ENTRIES, *entries, "\n".join([*sentences, ""])]
+    head = [_POLICY.format(closed=_CLOSED if is_closed else ""), _personal_list(notable, is_closed=is_closed)]
+    policy = [*head, _ENTRIES, *entries, "\n".join([*sentences, ""])]
     files = {TAXONOMY_FILE: TAXONOMY_TEMPLATE, RULES_FILE: "".join(rules), POLICY_FILE: "\n".join(policy)}
     return files, notable
 
 
-def shared_files(patterns: Iterable[str], purpose: str) -> dict[str, str]:
+def shared_files(patterns: Iterable[str], purpose: str, *, is_closed: bool = False) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
     entries = (f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n' for pattern in patterns)
-    policy = [_POLICY.replace('"operations"', quote(purpose)), _personal_list(()), *entries]
+    head = _POLICY.format(closed=_CLOSED if is_closed else "").replace('"operations"', quote(purpose))
+    policy = [head, _personal_list((), is_closed=is_closed), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
         RULES_FILE: BASE_RULES + PERSONAL_RULE,
@@ -335,9 +359,10 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
 
     A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
     """
-    _, notable = proposed_files(tables, ())
+    is_closed = bool(policy.closed)
+    _, notable = proposed_files(tables, (), is_closed=is_closed)
     proposals = {proposal.table.asset: proposal for proposal in notable}
-    paths = [(entry.pattern.partition("/")[2], entry) for entry in policy.assets]
+    paths = [(entry.pattern.partition("/")[2], entry) for entry in policy.entries()]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
     entries, added = list[str](), list[Proposal]()
@@ -350,11 +375,12 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
         added += [proposal] if proposal is not None else []
     restricted = any(proposal.is_outgoing for proposal in added)
     has_list = any(rule.data_class == "outgoing" and rule.column_classes for rule in policy.assets)
-    if restricted and not has_list:
-        entries.insert(0, _personal_list(notable))
+    if restricted and not has_list and not policy.column_classes:
+        entries.insert(0, _personal_list(notable, is_closed=is_closed))
     elif lacking := _unlisted(added):
         names = ", ".join(map(quote, lacking))
-        entries.insert(0, f"# `personal` below [column_classes.outgoing] needs these names: {names}\n")
+        below = "column_classes" if policy.column_classes else "column_classes.outgoing"
+        entries.insert(0, f"# `personal` below [{below}] needs these names: {names}\n")
     if not restricted:
         return "\n".join(entries), ""
     classes = names_in_rules(policy.rules, "data class")
@@ -367,6 +393,8 @@ def _wildcard_suffices(entry: AssetRule, proposal: Proposal | None) -> bool:
     """Whether an entry with a wildcard does for an asset what its own entry would."""
     if proposal is None or entry.columns:
         return True
+    if proposal.is_closed:
+        return entry.export is not None or not proposal.leaves
     listed = _WILDCARD_KEYS.union(key_in_policy(column.name) for column in entry.column_classes)
     return proposal.is_outgoing and bool(entry.column_classes) and not proposal.named(listed)
 

@@ -87,7 +87,7 @@ def compare_with_dbt(
     Raises:
         ConfigError: the policy cannot be read, or the project states something else than a data class.
     """
-    document, entries = read_toml(file, FILE_BYTES_MAX), Entries(policy.assets, member)
+    document, entries = read_toml(file, FILE_BYTES_MAX), Entries(policy.entries(), member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
     differences: list[_Difference] = []
     for table in tables:

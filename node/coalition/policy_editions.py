@@ -28,7 +28,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     for entry in policies:
         exceeded = excess(entry.policy, edition)
         if exceeded is not None:
-            is_new = exceeded.what in ("each_version", "recognises", "sealed", "tables")
+            is_new = not exceeded.most and exceeded.what != "column_classes"
             problem = "needs an upgrade" if is_new else "is too large"
             message = f"the policy {entry.name} {problem}: {in_words(exceeded)}"
             raise ConfigError(message if excess(entry.policy, max(BOUNDS)) else message + wider)
@@ -40,7 +40,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
 
 
 def _exempt_from_a_class(policy: Policy) -> Iterator[str]:
-    for rule in policy.assets:
+    for rule in policy.entries():
         keys = {key_in_policy(column.name) for column in rule.column_classes if column.column_class != PLAIN}
         plain = (column.name for column in rule.column_classes if column.column_class == PLAIN)
         yield from (name for name in plain if keys & keys_of(name))

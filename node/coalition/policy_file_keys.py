@@ -17,6 +17,7 @@ from comity.protocol.deciding.execution_modes import WAYS, Way
 from comity.protocol.deciding.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
+    COLUMNS_MAX,
     INT_MAX,
     MEMBERS_MAX,
     RECOGNITIONS_MAX,
@@ -42,6 +43,7 @@ from comity.protocol.writing.spelling import column_spelled
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""
+_Columns: TypeAlias = Annotated[tuple[_Column, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
 ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
 
 
@@ -95,11 +97,22 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         pattern: The assets, such as `*/patients` or `clinic.example/exports/**`. The first entry that matches applies.
         data_class: Their class, which rules write as `DataClass::"NAME"`.
+        keep: The columns that may leave, in any letter case, as in `["ward", "days"]`. The asset has no other column,
+            except those of `keep_personal`, `mask`, `pseudonymize` and `generalize`. `["*"]` lets any column leave
+            that is not personal.
+        keep_personal: Personal columns that may leave as they are. The record gives them the class `personal`.
+        plain: Kept columns that are not personal, whichever name, source or values they have.
+        withhold: Columns that somebody has decided not to keep. `comity policy review` does not ask about them again.
+        harmless: Single addresses or numbers that kept text may have, as in `["help@shop.example"]`. Steps read them
+            from this file, and they are never published.
+        own_writes: Calls by which the asset's code may write or upload data itself, as in `["to_csv"]`. Steps read
+            them from this file, and then do not warn of them.
         rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
         unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
             default only their writer may. `true` also lets a `comity.Table` have `digest=False`.
         columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
-            other column is written. A column that only the definition declares has the empty class.
+            other column is written. A column that only the definition declares has the empty class. Use `keep` for
+            an export.
         column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are
             written. `plain` removes names that the entry gets from `[column_classes.DATA_CLASS]`.
         drop: Columns to leave out, as in `["ssn", "*phone"]`. Here and in the next six keys, `"class:personal"` stands
@@ -119,6 +132,12 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     pattern: str
     data_class: ClassName
+    keep: _Columns | None = None
+    keep_personal: _Columns = ()
+    plain: _Columns = ()
+    withhold: _Columns = ()
+    harmless: tuple[str, ...] = ()
+    own_writes: tuple[str, ...] = ()
     rows_by: ShortText = ""
     unbound: bool | None = None
     columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
@@ -241,8 +260,12 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             assets lose their `personal` columns.
         name: The name of the policy. The default is `main`.
         assets: The governed assets, as `[[assets]]`.
-        column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
-            `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
+        closed: The data classes whose assets store nothing until their entry has `keep`, with the classes within
+            them, as in `["outgoing"]`. Write it above the first line in square brackets.
+        column_classes: Classes for the columns of all entries. Write `[column_classes]`, and below it lists such as
+            `personal = ["*email"]`. Lists below `[column_classes.outgoing]` count for that data class, and for the
+            classes within it.
+        harmless: As `harmless` of an entry, for all exports.
         purposes: The purposes of steps, as `[[purposes]]`. Without `rules`, the default is `operations`, or
             `research` if the policy has only tables.
         observers: The members whose failed checks count against assets of others.
@@ -259,7 +282,9 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)] = ""
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "main"
     assets: tuple[AssetEntry, ...] = ()
-    column_classes: dict[ClassName, ByClass] = {}
+    closed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
+    column_classes: dict[ClassName, ByClass | _Columns] = {}
+    harmless: tuple[str, ...] = ()
     purposes: tuple[PurposeEntry, ...] = ()
     observers: tuple[MemberId, ...] = ()
     weight_min: PartsPerMillion = 0
@@ -276,7 +301,7 @@ WANTED: Final = {
     "assets": "a list of tables, each begun with [[assets]]",
     "classes": "1 to 256 tables, each begun with [[classes]]",
     "column_class": "a name of lower-case letters, digits and underscores, e.g. quasi_identifier",
-    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes.DATA_CLASS]',
+    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes]',
     "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
     "data_class": "a class in lower case, e.g. health/released",
     "each_version": "true or false",
@@ -299,6 +324,12 @@ WANTED: Final = {
     "within": "the name of a wider class",
 }
 WANTED_OF_POLICY: Final = {
+    "closed": 'a list of data classes such as ["outgoing"], above the first line in square brackets',
+    **dict.fromkeys(
+        ("keep", "keep_personal", "plain", "withhold"), 'a list of columns, such as ["ward", "days"]'
+    ),
+    "harmless": 'a list of values in quotes, such as ["help@shop.example"]',
+    "own_writes": 'a list of calls, such as ["to_csv"]',
     "drop": 'a list of columns, such as ["ssn"]',
     "mask": 'columns with a text or an integer, such as { email = "hidden" }, or a list of columns',
     "pseudonymize": 'a list of columns, such as ["patient_id"]',

@@ -20,13 +20,13 @@ from comity.attestation.policy.releases import class_within
 from comity.node.client.forms import PermittedOutput
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
-from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
+from comity.node.coalition.protections import Protections, classes_in, examples_of
 from comity.node.coalition.rule_lines import REPLACING, Line
 from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
 from comity.protocol.writing.identifiers import pattern_within
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import column_spelled
 from comity.protocol.writing.toml_document import Key, nearest
 from comity.protocol.writing.toml_values import quote
 
@@ -49,7 +49,7 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
     """Raises: ConfigError: the file has a class that nothing else names, or that nearly is another class."""
     policies, document = (source.policy, *others), source.lines.document
     texts = (source.lines.written, *(policy.rules for policy in others))
-    entries = [entry for policy in in_force for entry in policy.assets]
+    entries = [entry for policy in in_force for entry in policy.entries()]
     named = {"internal", "outgoing"}.union(
         *(names_in_rules(text, "data class") for text in texts),
         *(policy.sealed for policy in policies),
@@ -57,8 +57,11 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
         (release.data_class for policy in policies for release in policy.releases),
     )
     uses: list[tuple[Key, str]] = [
-        (("column_classes", name), name) for name in document.values.get("column_classes", ())
+        (("column_classes", name), name)
+        for name, table in document.values.get("column_classes", {}).items()
+        if isinstance(table, dict)
     ]
+    uses += ((("closed",), name) for name in source.policy.closed)
     uses += (
         (("assets", place, "data_class"), entry.data_class)
         for place, entry in enumerate(source.policy.assets)
@@ -73,7 +76,10 @@ def require_known_classes(source: PolicySource, others: Sequence[Policy], in_for
 def _column_classes(source: PolicySource) -> Iterator[tuple[Key, str]]:
     values = source.lines.document.values
     for data_class, table in values.get("column_classes", {}).items():
-        yield from ((("column_classes", data_class, name), name) for name in table)
+        if isinstance(table, list):
+            yield ("column_classes", data_class), data_class
+        else:
+            yield from ((("column_classes", data_class, name), name) for name in table)
     for place, entry in enumerate(values.get("assets", ())):
         yield from ((("assets", place, "column_classes"), name) for name in entry.get("column_classes", ()))
         listed = msgspec.convert(entry, AssetEntry).classed()
@@ -112,7 +118,7 @@ def check_lines(
     Raises:
         ConfigError: a line would have no effect.
     """
-    document, entries = source.lines.document, source.policy.assets
+    document, entries = source.lines.document, source.policy.entries()
     classes = {column.column_class for entry in entries for column in entry.classed()}
 
     @cache
@@ -145,30 +151,35 @@ def _earlier_wider_entry(entries: Sequence[AssetRule], position: int) -> AssetRu
 
 
 def _require_classes_apply(source: PolicySource) -> None:
-    """Refuse an entry whose assets get another data class from an earlier entry."""
-    entries = source.policy.assets
+    """Refuse an entry whose assets get another data class, or another list, from an earlier entry."""
+    entries, document = source.policy.assets, source.lines.document
     for position, entry in enumerate(entries):
         first = _earlier_wider_entry(entries, position)
-        if first is not None and first.data_class != entry.data_class:
-            cure = "Keep one of them" if first.pattern == entry.pattern else "Move this entry up"
-            raise source.lines.document.error(
-                ("assets", position, "data_class"),
-                f"this class never applies: the earlier entry {first.pattern} matches first. {cure}",
-            )
+        if first is None:
+            continue
+        cure = "Keep one of them" if first.pattern == entry.pattern else "Move this entry up"
+        why = f"never applies: the earlier entry {first.pattern} matches first. {cure}"
+        if first.data_class != entry.data_class:
+            raise document.error(("assets", position, "data_class"), f"this class {why}")
+        if "keep" in document.values["assets"][position] and first.export != entry.export:
+            raise document.error(("assets", position, "keep"), f"this line {why}")
 
 
 def _require_kept(
     source: PolicySource, line: Line, assets: Sequence[AssetForecast], dropped_in: Callable[[int], set[str]]
 ) -> None:
     """Refuse a replacement of a column that an inherited class drops. Without a version, any entry may be upstream."""
-    policy, entry = source.policy, source.policy.assets[line.position]
+    entries = source.policy.entries()
+    entry = entries[line.position]
+    if entry.export is not None:
+        return
     dropped, listed = dropped_in(line.position), {column.name.casefold() for column in entry.columns}
-    of_class = (c.name for other in policy.assets for c in other.classed() if c.column_class in line.classes)
+    of_class = (c.name for other in entries for c in other.classed() if c.column_class in line.classes)
     replaced = sorted({*map(column_spelled, line.columns), *of_class})
     for name in (name for name in replaced if name.casefold() not in listed):
         origins = [
             f"the class {column_class} from {other.pattern}"
-            for position, other in enumerate(policy.assets)
+            for position, other in enumerate(entries)
             if other.classed() and (passing := dropped - dropped_in(position))
             for column_class in sorted(classes_in(other, name) & passing)
         ]
@@ -178,37 +189,16 @@ def _require_kept(
         else:
             is_dropped, cause = bool(origins), f"may inherit {''.join(origins[:1])}"
         if is_dropped and (origins or name in line.columns):
-            cure = _columns_to_write(source, line, assets, replaced)
+            kept = dict.fromkeys(
+                column for asset in assets for column in asset.permitted.allowed(asset.written)
+            )
+            cure = (
+                f"Add `keep = [{', '.join(map(quote, kept)) or '...'}]` to the entry, with the other columns that may"
+                " leave. Its lines then hold whatever a column inherits"
+            )
             raise source.lines.document.error(
                 line.key, f"{name} would still be dropped, because it {cause}. {cure}"
             )
-
-
-def _columns_to_write(
-    source: PolicySource, line: Line, assets: Sequence[AssetForecast], replaced: Sequence[str]
-) -> str:
-    """Propose the `columns` of an entry: those of its lines, and those that its versions have and may keep."""
-    beside = (other for other in source.lines if other.position == line.position and other.verb != "drop")
-    names = [name for asset in assets for name in asset.permitted.allowed(asset.written)]
-    for name in (*replaced, *(column_spelled(name) for other in beside for name in other.columns)):
-        known = [column for asset in assets for column in _matching(asset, name)]
-        names += known or (
-            [] if assets and name.startswith(WILDCARD) else [column_as_written(name).lstrip(WILDCARD)]
-        )
-
-    def class_of(name: str) -> str:
-        classes = (kind for entry in source.policy.assets for kind in classes_in(entry, column_spelled(name)))
-        return min(set(classes) - {DROPPED}, default=PLAIN)
-
-    pairs = ", ".join(f"{quote(name)} = {quote(class_of(name))}" for name in dict.fromkeys(names))
-    effect = "Only the listed columns are then written, and they inherit no class, so check each class"
-    if assets:
-        return f"Add this line to the entry: columns = {{ {pairs} }}. {effect}"
-    return (
-        f'Add this line to the entry: columns = {{ {pairs}, "OTHER" = "plain" }}.'
-        f" Repeat OTHER for each other column, and use the table's letter case. {effect}."
-        f" If no input has that class, start the node and materialize this asset once without `{line.verb}`"
-    )
 
 
 def _matching(asset: AssetForecast, name: str) -> list[str]:

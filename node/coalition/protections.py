@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
 from comity.attestation.policy.releases import class_within
@@ -22,7 +23,7 @@ from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Mode, Obligation
-from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of
+from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, WILDCARD, folded, key_in_policy, keys_of
 from comity.protocol.deciding.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
 from comity.protocol.writing.spelling import column_as_written, column_spelled
 
@@ -118,6 +119,15 @@ class Protections:
                 self.conditional[json.dumps(written.policy, sort_keys=True)] = written.rule.id
 
     def drops(self, name: str) -> bool:
+        export = self.entry.export
+        if export is not None and not name.startswith(WILDCARD):
+            lines, classes = lines_of(export), classes_in(self.entry, name)
+            if not lines.lists(name):
+                return True
+            if lines.decides(name, classes):
+                return False
+        if export is not None and not export.any_column and name.startswith(WILDCARD):
+            return True
         return not self.dropped.isdisjoint(classes_in(self.entry, name))
 
     def hides(self, name: str) -> bool:
@@ -145,6 +155,33 @@ class Protections:
         staying = [column_as_written(name) for name in matched if not self.drops(name)]
         return f"{phrase}, but not {first_of(staying)}" if staying else phrase
 
+    @property
+    def _list(self) -> tuple[str, ...] | None:
+        """The only columns that the asset may have; None if it may have others."""
+        export = self.entry.export
+        return None if export is None or export.any_column else export.columns
+
+    def _lost_of_export(self, other: Protections) -> Iterator[str]:
+        """The locks of an export that another policy lacks: its list, its classes, and the search of values."""
+        export, weaker = self.entry.export, other.entry.export
+        if export is None:
+            return
+        if self._list is not None and other._list is None:
+            yield f"write only {_in_words(self._list)}" if self._list else "store nothing until it has `keep`"
+        if weaker is None:
+            if self._list != ():
+                yield "search its text for addresses and numbers"
+            return
+        lines = lines_of(export)
+        if added := [name for name in weaker.columns if not lines.lists(name) and not other.hides(name)]:
+            yield f"withhold {_in_words(added)}"
+        if personal := [name for name in weaker.personal if folded(name) not in lines.personal]:
+            yield f"stop the personal data in {_in_words(personal)}"
+        if plain := [
+            name for name in weaker.plain if folded(name) not in lines.plain and not other.hides(name)
+        ]:
+            yield f"check whether {_in_words(plain)} {'is' if len(plain) == 1 else 'are'} personal"
+
     def lost_in(self, other: Protections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
         names = dict.fromkeys(column.name for column in (*self.entry.classed(), *other.entry.classed()))
@@ -152,9 +189,13 @@ class Protections:
         shown = sorted(
             (name for name in names if not other.hides(name)), key=lambda name: name.startswith(WILDCARD)
         )
-        if kept := [name for name in shown if self.drops(name)]:
+        yield from self._lost_of_export(other)
+        if self._list is not None:
+            # A list withholds every other column, whichever classes and rules there are.
+            shown = []
+        elif kept := [name for name in shown if self.drops(name)]:
             yield self._drop_phrase(kept)
-        else:
+        elif other._list is None:
             yield from (
                 f"drop the columns of the class {name or 'none'}"
                 for name in sorted(self.dropped - other.dropped - {DROPPED})
@@ -163,12 +204,17 @@ class Protections:
         if lowered := [column_as_written(name) for name in unclassed if not self.drops(name)]:
             yield f"give a class to {first_of(lowered)}"
         listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
-        if listed and not set[str]() < others <= listed:
+        others = others if other._list is None else set(other._list)
+        if listed and other._list != () and not set[str]() < others <= listed:
             yield "write only its listed columns"
         yield from (obligation_form(term).in_words() for term in self.obligations if not other.meets(term))
         yield from (
             f"apply the rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
         )
+
+
+def _in_words(columns: Iterable[str]) -> str:
+    return ", ".join(map(column_as_written, columns))
 
 
 def _by_column(term: Obligation) -> list[Obligation]:
@@ -211,7 +257,7 @@ class Comparison:
 
     def __init__(self, before: Policy, after: Policy) -> None:
         self.before, self.after = before, after
-        entries = (*before.assets, *after.assets)
+        entries = (*before.entries(), *after.entries())
         self.classes = {column.column_class for entry in entries for column in entry.classed()}
         self.classes.update(*(names_in_rules(policy.rules, "column class") for policy in (before, after)))
 
@@ -272,6 +318,8 @@ class Comparison:
         entry = self.after.entry_for(asset) if inherited else None
         if entry is None or entry.columns:
             return []
+        if entry.export is not None and entry.export.columns and PERSONAL in inherited:
+            return [f"check more input columns as {PERSONAL}"]
         effects = Protections.of(self.after.rules, entry, asset, inherited)
         withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
         return [f"withhold more input columns as {name}" for name in sorted(inherited & withheld)]

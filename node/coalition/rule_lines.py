@@ -19,6 +19,7 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import examine
 from comity.node.client.problems import first_of
 from comity.node.coalition.cedar_patterns import condition_for
+from comity.node.coalition.export_lines import BY_CLASS, has_list
 from comity.node.coalition.policy_file_keys import AssetEntry, Coarseness, GroupEntry, ListEntry
 from comity.node.coalition.protections import DROPPED, Protections, classes_in, examples_of
 from comity.node.coalition.warnings import FileWarning, warning_at
@@ -63,7 +64,6 @@ forbid(principal, action == Action::"include", resource in DataClass::"outgoing"
 when { resource.column_class == "personal" };
 """
 STANDARD_SENTENCES: Final = {"personal-stays": "Personal columns stay in the organization."}
-BY_CLASS: Final = "class:"
 REPLACING: Final = {"mask": FIXED, "pseudonymize": PSEUDONYM, "generalize": COARSER}
 _VERBS: Final = {
     "drop": "drops",
@@ -144,12 +144,12 @@ class Lines:
     def check(self, policy: Policy) -> None:
         """Note the lint's warnings about the lines. Raises: ConfigError: it has found an error in one."""
         problems = list(examine(policy.rules).problems if self.by_start else ())
-        text = policy.rules.split("\n")
+        text, entries = policy.rules.split("\n"), policy.entries()
         first = {line.position: at for at, line in reversed(self.by_start.items())}
         # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
         for start, end in pairwise([*sorted(first.values()), len(text) + 1]) if not problems else ():
             rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
-            problems += _linted(rules, policy.assets[self.by_start[start].position])
+            problems += _linted(rules, entries[self.by_start[start].position])
         for problem in problems:
             if (line := self._line_of(problem)) is None:
                 continue
@@ -224,10 +224,9 @@ class _Compiler:
         for line in replacing:
             self._keep_columns(line)
             self._require_unused(line, self._dropped.intersection(line.classes), of_lines=False)
-        # No rule drops a class of this name.
-        self._renamed = {
-            name: f"{name}_replaced" for line in replacing for name in line.classes if name in self._dropped
-        }
+        # No rule drops a class of this name. An export with a list lifts that rule instead.
+        renamed = (name for line in replacing for name in line.classes if not has_list(self._entry))
+        self._renamed = {name: f"{name}_replaced" for name in renamed if name in self._dropped}
         for line in (line for line in self._lines if line.verb != "drop"):
             terms = list(self._terms(line))
             # An agent may read a version that is older than a filter, or than its list.
@@ -282,7 +281,7 @@ class _Compiler:
             if classes <= self._dropped:
                 self._require_unused(line, classes, of_lines=True)
                 self._give_class(name, PLAIN)
-            elif classes & self._dropped:
+            elif classes & self._dropped and not has_list(self._entry):
                 text = f"{name} has the classes {', '.join(sorted(classes))}, and would lose all of them: give it one"
                 raise self._document.error(line.key, text)
 

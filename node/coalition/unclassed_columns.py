@@ -69,7 +69,7 @@ def classes_end(asset: str, source: str) -> LeftOpen:
 
 def in_policy(policy: Policy) -> Iterator[LeftOpen]:
     """The entries that lower a class, and the gap that a policy without a last pattern for all assets has."""
-    classed = names_classed(policy.assets)
+    classed = names_classed(policy.entries())
     for rule in policy.assets:
         lowered = [c.name for c in rule.columns if c.column_class == PLAIN and column_key(c.name) in classed]
         if lowered:
@@ -91,7 +91,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
     Raises:
         ConfigError: models are made from each other, or `meta.comity` of a column does not name a class.
     """
-    entries, by_id = Entries(policy.assets, member), {table.id: table for table in tables}
+    entries, by_id = Entries(policy.entries(), member), {table.id: table for table in tables}
     try:
         order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
     except CycleError as exc:
@@ -99,7 +99,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
             f"models of the dbt project are made from each other: {first_of(exc.args[1])}"
         ) from exc
     classed: dict[str, set[bytes]] = {}
-    elsewhere = names_classed(policy.assets)
+    elsewhere = names_classed(policy.entries())
     for table in (by_id[table_id] for table_id in order):
         asset, traced = entries.whole(table.asset), table.described()
         index = entries.applying_to(asset)

@@ -13,6 +13,9 @@ from comity.protocol.writing.encoding import encode
 
 _EXCESS_SENTENCES: Final = {
     "classes": "it makes {count} assets at once, and the coalition's rules allow {most}",
+    "classes_of_all": "it has classes right below [column_classes], and the coalition's rules do not know them yet",
+    "closed": "it has `closed`, and the coalition's rules do not know closed exports yet",
+    "keep": "it has `keep` or `closed`, and the coalition's rules do not know closed exports yet",
     "column_chars": "the name of a column has {count:,} characters, and the coalition's rules allow {most:,}",
     "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
     "columns": "a table has {count} columns, and the coalition's rules allow {most}",

@@ -32,6 +32,7 @@ from comity.node.facts.class_obligations import keyed_obligations
 from comity.node.facts.code_reviews import ASSETS_TOLD_MAX, detailed_needs
 from comity.node.facts.declined_approvals import declined, declined_causes
 from comity.node.facts.evidence import is_aging
+from comity.node.facts.exports import terms_of, with_node_facts
 from comity.node.facts.intent_status import mode_of
 from comity.node.facts.unconfirmed_restore import approvers_waiting, term_of
 from comity.node.facts.undeclared_columns import classed_keys, with_ended
@@ -155,6 +156,7 @@ def _relies_on_statements(core: CoalitionCore, permit: Permit) -> bool:
 def _outputs_of(core: CoalitionCore, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
     """The outputs of a permit, with the classes that follow into them and those that end there."""
     outputs = claimed_outputs(asked.body, permit.claims, core.holdings.governance())
+    outputs = with_node_facts(core, outputs)
     return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
 
 
@@ -216,22 +218,26 @@ def claimed_outputs(
         ]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
         copied = [column_as_written(name) for note in group.column_notes for name in note.copy_of]
-        plain = exempt_names(governance, group.asset) if governance is not None and keys else []
+        plain = _names_exempt(governance, group.asset) if governance is not None and keys else []
         exempt = [column_as_written(name) for name in plain if not permitted.classes_withholding(name)]
         bundles = governance.bundles if governance is not None else ()
         unbound = {
             rule.reads_unbound() for bundle in bundles if (rule := bundle.rule_for(group.asset)) is not None
         }
+        export = terms_of(permitted, governance)
+        # The search of values may stop any export with `keep`, so its step is as careful as under a restriction.
+        is_closed = export is not None and export.kind != "open"
         outputs.extend(
             PermittedOutput(
                 asset=group.asset,
                 partition=group.items[index].partition,
                 mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
                 columns=columns,
-                all_columns=len(columns) == len(group.columns) and not keys,
+                all_columns=len(columns) == len(group.columns) and not keys and not is_closed,
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
                 exempt=exempt,
+                export=export,
                 classed=classed,
                 copied=copied,
                 unbound=True in unbound and False not in unbound,
@@ -239,6 +245,14 @@ def claimed_outputs(
             for index in sorted(indices_of(claim.extent.items))
         )
     return outputs
+
+
+def _names_exempt(governance: Governance, asset: str) -> list[str]:
+    """The columns that lines may exempt from a class."""
+    of_exports = (
+        name for export in governance.exports_for(asset) for name in (*export.plain, *export.replaced)
+    )
+    return sorted({*exempt_names(governance, asset), *of_exports})
 
 
 def way_sentence(tried: Sequence[WayTried]) -> str:

@@ -23,6 +23,7 @@ from comity.attestation.judgement.inherited_classes import (
     unpacked,
 )
 from comity.attestation.judgement.lineage import Input
+from comity.attestation.policy.exports import lines_of
 from comity.node.client.forms import ClassedKeys, OutputForm, PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.contradictions import Slot
@@ -53,6 +54,8 @@ def with_undeclared(
     classed, names = _classed_columns(core, classes, lambda _: more)
     groups = list(classes)
     for index, group in enumerate(classes):
+        if group.listed:
+            continue
         if group.columns and outputs[group.asset].is_unseen:
             keys = (classed[index].keys() & names.keys()).difference(map(column_key, group.columns))
             columns = (*group.columns, *sorted(names[key] for key in keys))
@@ -100,11 +103,14 @@ def with_ended(
 
 
 def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes, str]) -> list[ClassedKeys]:
-    """As `classed_keys`, for declared columns. Those that a policy lists or a note explains count as classed."""
+    """As `classed_keys`, for declared columns. Those that a policy or a note explains count as classed."""
     rules = (bundle.rule_for(group.asset) for bundle in governance.bundles)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}.intersection(
         group.columns
     )
+    lines = [lines_of(export) for export in governance.exports_for(group.asset)]
+    if lines:
+        listed.update(name for name in group.columns if all(line.decides(name, ()) for line in lines))
     if governance.edition < Edition.THIRD or len(listed) == len(group.columns):
         return []
     read = defaultdict[str, set[bytes]](set)

@@ -115,6 +115,16 @@ class Dataset(TableRow, frozen=True):
     name: str
 
 
+class Returned(TableRow, frozen=True):
+    """The columns that a step last returned for an export, as JSON (`facts/returned_columns.py`)."""
+
+    table = "returned"
+    member: str
+    asset: str
+    at: int
+    note: bytes
+
+
 class Subtree(TableRow, frozen=True):
     """The root over `count` leaves from a position on (`log_tree`)."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA: Final = 7
+SCHEMA: Final = 8
 """Version of the tables. A store with a higher version was written by a newer program, and is not opened."""
 HEADS_BY_REALM: Final = 3
 """The first version whose heads are kept by realm (`upgrade`)."""
@@ -193,6 +193,8 @@ CREATE TABLE cosigned (
     7: """
 CREATE TABLE sources (asset VARCHAR, source BLOB, at BIGINT, lists VARCHAR, PRIMARY KEY (asset, source));
 CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
+    8: """
+CREATE TABLE returned (member VARCHAR, asset VARCHAR, at BIGINT, note BLOB, PRIMARY KEY (member, asset))""",
 }
 """The tables, by the schema version that introduced them. A statement ends with a semicolon at the end of a line."""
 

@@ -191,12 +191,18 @@ def _asked_under(case: Case, governance: Governance) -> Case:
     If a definition declares no columns, the node asks for those that the policy lists. An intent does not tell where
     its columns are from: they count as the policy's if they are the same.
     """
-    classes = tuple(
-        msgspec.structs.replace(group, columns=columns_listed(governance, group.asset))
-        if group.columns in ((), columns_listed(case.governance, group.asset))
-        else group
-        for group in case.intent.body.classes
-    )
+
+    def asked(group: ItemClass) -> ItemClass:
+        listed = governance.list_for(group.asset)
+        if listed is not None:
+            return msgspec.structs.replace(group, columns=listed, listed=True)
+        if group.listed or group.columns in ((), columns_listed(case.governance, group.asset)):
+            return msgspec.structs.replace(
+                group, columns=columns_listed(governance, group.asset), listed=False
+            )
+        return group
+
+    classes = tuple(map(asked, case.intent.body.classes))
     body = msgspec.structs.replace(case.intent.body, classes=classes)
     return replace(case, governance=governance, intent=replace(case.intent, body=body))
 

@@ -114,7 +114,8 @@ class ItemClass(Form, frozen=True):
     item of the class reads. `parents` are earlier classes of the same intent, by index. The items are also made from
     the versions that the same work makes of these classes. `reversible` says that the write can be undone.
     `external_effect` says that the work also has an effect outside that cannot be undone, such as a sent message or a
-    payment. `source` is the digest of the code that makes the asset, as reviews name it.
+    payment. `source` is the digest of the code that makes the asset, as reviews name it. With `listed`, `columns`
+    are an export's list: the output has only these, in any letter case, and none if the list is empty.
     """
 
     asset: AssetId
@@ -128,6 +129,11 @@ class ItemClass(Form, frozen=True):
     column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
     source: Digest | None = None
+    listed: bool = False
+
+    def has_any_column(self) -> bool:
+        """Whether the output may have columns that the class does not name."""
+        return not self.columns and not self.listed
 
     def all_inputs(self) -> frozenset[bytes]:
         """The ids of the actuations that any of its items reads."""

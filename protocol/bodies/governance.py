@@ -160,6 +160,29 @@ class ColumnClass(Form, frozen=True):
     column_class: Code
 
 
+_Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
+_ColumnClasses: TypeAlias = Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_length=COLUMNS_MAX)]
+
+
+class Export(Form, frozen=True):
+    """The columns that may leave in an asset. All names count in any letter case.
+
+    The asset has only `columns`, or with `any_column` whichever it turns out to have. Some of them leave although they
+    have a class: `plain` ones lose their classes, `personal` ones get that class, and a rule replaces the values of
+    `replaced` ones and of those with one of the `replaced_classes`. The restricting rules whose ids are in `lifts` do
+    not apply to these columns. `withheld` are columns that somebody has decided not to list. No judgement reads them.
+    """
+
+    any_column: bool
+    columns: _Columns = ()
+    plain: _Columns = ()
+    personal: _Columns = ()
+    replaced: _Columns = ()
+    replaced_classes: Annotated[tuple[Code, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    lifts: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=256)] = ()
+    withheld: _Columns = ()
+
+
 class AssetRule(Form, frozen=True):
     """A pattern of governed assets and their classes. The first rule whose pattern matches an asset applies to it.
 
@@ -168,16 +191,18 @@ class AssetRule(Form, frozen=True):
     if `unbound` is true, by nobody if `bound` is true, and otherwise by their writer alone.
 
     `column_classes` give classes to columns that the asset may have, and say nothing of its other columns. A name that
-    begins with `*` stands for all names that end with its words. They count from the fourth edition on.
+    begins with `*` stands for all names that end with its words. They count from the fourth edition on. `export`
+    counts from the sixth.
     """
 
     pattern: AssetPattern
     data_class: ClassName
-    columns: Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    columns: _ColumnClasses = ()
     rows_by: ShortText = ""
     unbound: bool = False
     bound: bool = False
-    column_classes: Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    column_classes: _ColumnClasses = ()
+    export: Export | None = None
 
     def classed(self) -> tuple[ColumnClass, ...]:
         """All classes that the rule gives to columns."""
@@ -192,7 +217,7 @@ class Purpose(Form, frozen=True):
     """A purpose, the columns that it needs, and the ways of work that serve it: only `staged` if none is named."""
 
     name: Code
-    columns: Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    columns: _Columns = ()
     ways: Annotated[tuple[Code, ...], msgspec.Meta(max_length=WAYS_MAX)] = ()
 
 
@@ -240,8 +265,9 @@ class Policy(Form, frozen=True):
     are not theirs. `sentences` explains rules, by their `@id`, to the people whom the rules concern. `releases` says
     who may get copies of which data. Without it, nothing is said about copies. `sealed` are the data classes whose
     versions are encrypted. `recognises` are the coalitions whose vouchers count. `tables` are the terms of pooled
-    queries. `critical` names each of these three fields that is not empty, so that a node which does not know it
-    rejects the policy.
+    queries. `closed` are the data classes whose entries all have an `export`. `column_classes` count as those of every
+    entry. `critical` names each of the last five fields that is not empty, and `closed` also if an entry has an
+    `export`. So a node which does not know the field rejects the policy.
     """
 
     salt: Salt
@@ -257,11 +283,23 @@ class Policy(Form, frozen=True):
     sealed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
     recognises: Annotated[tuple[Recognition, ...], msgspec.Meta(max_length=RECOGNITIONS_MAX)] = ()
     tables: Annotated[tuple[Terms, ...], msgspec.Meta(max_length=TABLES_MAX)] = ()
+    closed: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=256)] = ()
+    column_classes: _ColumnClasses = ()
     critical: tuple[ShortText, ...] = ()
 
     def entry_for(self, asset: str) -> AssetRule | None:
         """The first entry whose pattern matches an asset."""
-        return next((entry for entry in self.assets if pattern_matches(entry.pattern, asset)), None)
+        entries = (self._whole(entry) for entry in self.assets if pattern_matches(entry.pattern, asset))
+        return next(entries, None)
+
+    def entries(self) -> tuple[AssetRule, ...]:
+        """All entries, each also with the `column_classes` of the policy."""
+        return tuple(map(self._whole, self.assets))
+
+    def _whole(self, entry: AssetRule) -> AssetRule:
+        if not self.column_classes:
+            return entry
+        return msgspec.structs.replace(entry, column_classes=(*self.column_classes, *entry.column_classes))
 
     def is_same_as(self, other: Policy) -> bool:
         """Whether two policies differ at most in their salts."""

@@ -25,6 +25,8 @@ KEY_BYTES: Final = 4
 """If two names have the same key, both get the class. So a collision only withholds more."""
 PLAIN: Final = "plain"
 """The class of columns that need no care. It does not follow a column."""
+PERSONAL: Final = "personal"
+"""The class of the columns that an export keeps only if a line of its entry says so."""
 WITHOUT_CLASS: Final = "without_class"
 """The obligation of an output that declares no columns: it has no column of the class that the parameter names."""
 
@@ -65,9 +67,15 @@ def _split(keys: bytes) -> frozenset[bytes]:
 
 
 @lru_cache(maxsize=2 * COLUMNS_MAX)
+def folded(name: str) -> str:
+    """A name without letter case. A list that lets columns through compares these, because keys can collide."""
+    return _CASED.sub(lambda match: match[0].casefold(), name)
+
+
+@lru_cache(maxsize=2 * COLUMNS_MAX)
 def column_key(name: str) -> bytes:
     """The key of a column's name, as records hold it. Names that differ only in letter case have the same key."""
-    return sha256(_CASED.sub(lambda match: match[0].casefold(), name).encode())[:KEY_BYTES]
+    return sha256(folded.__wrapped__(name).encode())[:KEY_BYTES]
 
 
 def stems(name: str) -> list[str]:
@@ -129,6 +137,12 @@ def names_without(names: Iterable[str], keys: bytes, exempt: Iterable[str] = ())
     return [
         name for name, known in spelled if column_key(known) in kept or withheld.isdisjoint(keys_of(known))
     ]
+
+
+def names_among(names: Iterable[str], listed: Iterable[str]) -> list[str]:
+    """The names of a table's columns that a list has, in any letter case. Both are spelled as in the table."""
+    wanted = {folded(column_spelled(name)) for name in listed}
+    return [name for name in names if folded(column_spelled(name)) in wanted]
 
 
 def exempt_among(names: Iterable[str], keys: bytes, asset: str) -> list[str]:

@@ -62,6 +62,8 @@ class Edition(enum.IntEnum):
 
     A copy of a column under another name gets the classes and the replacements of that column.
     Rules can group rows by several columns, and mask with any text. A policy can describe tables for pooled queries."""
+    SIXTH = 6
+    """An export has only the columns that its entry lists, and its lines hold for the classes that these inherit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,7 @@ BOUNDS: Final = {
     Edition.THIRD: _WIDE,
     Edition.FOURTH: _WIDE,
     Edition.FIFTH: _WIDE,
+    Edition.SIXTH: _WIDE,
 }
 CHANGES: Final = {
     Edition.FIFTH: (
@@ -153,6 +156,7 @@ def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
             yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
+            yield Excess("closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH)
             for group in body.classes:
                 yield from _class_sizes(group, parents, bounds, third)
         case Ask():
@@ -193,6 +197,9 @@ def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
     yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
     yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
     yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
+    yield Excess("keep", any(rule.export for rule in body.assets), edition >= Edition.SIXTH)
+    yield Excess("closed", bool(body.closed), edition >= Edition.SIXTH)
+    yield Excess("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)
 
 
 def _class_sizes(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:

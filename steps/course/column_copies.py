@@ -7,14 +7,12 @@ No table library is imported unless an input has a classed column. The node gets
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
 from comity.node.client import (
-    NodeClient,
     NodeError,
     NotFoundError,
     OutputForm,
@@ -28,7 +26,6 @@ from comity.node.client.column_forms import (
     ColumnCopy,
     ComparedClass,
     ComparedColumns,
-    ContactColumns,
 )
 from comity.protocol.deciding.column_classes import column_key, keys_of
 from comity.protocol.writing.spelling import asset_spelled, column_spelled
@@ -286,12 +283,3 @@ def copy_causes(copies: Iterable[ColumnCopy]) -> list[TermForm]:
         TermForm("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
         for copy in copies
     ]
-
-
-def report_contact_columns(client: NodeClient, asset: str, table: Callable[[], object]) -> None:
-    """Tell the node which columns of an output in audit mode look personal. Nothing here stops the step."""
-    with contextlib.suppress(Exception):
-        from comity.steps.tables.contact_values import contact_columns
-
-        if columns := contact_columns(table()):
-            PatientClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(asset), columns))

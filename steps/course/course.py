@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from comity.node.client import (
@@ -27,6 +28,7 @@ from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
 from comity.steps.course.column_copies import Comparison, require_unmixed
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
+from comity.steps.course.exports import StepExports, note_table
 from comity.steps.course.keys import Keyring
 from comity.steps.course.reading import opened, verified
 from comity.steps.course.second_intent import asked_again, second_form
@@ -78,6 +80,9 @@ class Course:
     """The outputs that the step has given to `compare` before it hands them over."""
     done: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The outputs that are recorded, by whole id and partition."""
+    project: Path | None = None
+    """The folder of the step's code, if `code` does not give it."""
+    _exports: StepExports | None = field(default=None, repr=False)
     _comparison: Comparison | None = field(default=None, repr=False)
     _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
@@ -111,7 +116,14 @@ class Course:
             }
             outputs |= {(output.asset, output.partition): output for output in self.answer.outputs}
             self._output_index = self.answer, outputs
-        return outputs.get((asset_spelled(asset), partition))
+        output = outputs.get((asset_spelled(asset), partition))
+        return self.exports.adapted(output) if output is not None else None
+
+    @property
+    def exports(self) -> StepExports:
+        if self._exports is None:
+            self._exports = StepExports(self.client, self.form, self.code.root if self.code else self.project)
+        return self._exports
 
     def permitted(self, asset: str, partition: str) -> PermittedOutput:
         """The permitted part of an output. Raises `StepRefused` if the permit omits, refuses or defers the output."""
@@ -296,7 +308,7 @@ class Course:
             what = f"the work on {output.asset} {output.partition}".rstrip()
             cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
             raise StepRefused(f"{what} was not begun", [cause], self.answer)
-        return begun
+        return replace(begun, permitted=self.exports.adapted(begun.permitted))
 
     def _code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
@@ -323,6 +335,8 @@ class Course:
     def compare(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
         """Look for classed values of the inputs in an output. Copies get a new decision, which replaces `answer`.
 
+        The columns of an export are noted first, so that a review has them also if the step is stopped.
+
         Returns:
             The value, or an equal one if it can be read only once.
 
@@ -332,13 +346,15 @@ class Course:
                 a column mixes other values with values that the permit withholds or replaces.
         """
         comparison = self._comparison
-        if comparison is None or not comparison.has_classes:
-            return value
         forms = (form for form in self.form.outputs if asset_spelled(form.asset) == asset_spelled(asset))
         form = next((form for form in forms if self.listed(asset, form.partition)), None)
         if form is None:
             return value
         output = self.permitted(asset, form.partition)
+        if output.export is not None and not output.export.is_unseen:
+            value = note_table(output, value, describe, self.exports.note)
+        if comparison is None or not comparison.has_classes:
+            return value
         if not comparison.compares(output.asset):
             return value
         from comity.steps.tables.column_values import read_twice

@@ -34,6 +34,7 @@ from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.permits.obligations import is_unseen
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.storage.samples_and_previews import kept_in
 
@@ -269,5 +270,5 @@ class BegunOutput:
             "size": measured.size,
             "media_type": measured.media_type,
             "rows": measured.rows,
-            "columns": list(measured.columns),
+            "columns": [] if is_unseen(self.permitted) else list(measured.columns),
         }

@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 
+from comity.node.client.export_forms import ExportTerms
 from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
 from comity.protocol.writing.spelling import column_in_term
 from comity.steps.course.versions import NewVersion
 from comity.steps.permits.column_names import any_case
+from comity.steps.permits.export_locks import columns_in_words, undecided_among
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
 
 
@@ -38,6 +40,7 @@ def _group_may_be_one_person(version: NewVersion) -> bool:
 def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
     """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
     undeclared, withheld = set[str](), set[str]()
+    unlisted: dict[str, ExportTerms | None] = {}
     rows, subject = 0, ""
     changes: dict[str, None] = {}
     for version in versions:
@@ -47,7 +50,9 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
             subject = column_in_term(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
-            (undeclared if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
+            gone = version.restricted.columns_withheld
+            unlisted |= dict.fromkeys(undecided_among(gone, permitted), permitted.export)
+            (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
     for change in changes:
         yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
     if subject:
@@ -56,18 +61,23 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
             f" Add `distinct={subject}` to the rule."
         )
         yield logging.WARNING, sentence
+    if export := next(iter(unlisted.values()), None):
+        sentence = (
+            f"the table that {name} returned is written without {columns_in_words(list(unlisted))}, because `keep` does"
+            f" not list them. To decide on them, run `{export.review}`."
+        )
+        yield logging.WARNING, sentence
     if undeclared:
         sentence = (
             f"{name} is written without {', '.join(sorted(undeclared))}. Neither the asset's definition nor the policy"
-            " lists them, so the permit does not cover them. To keep them, add them to `columns` of the asset in the"
-            " policy."
+            " lists them, so the permit does not cover them. To keep them, declare them, or add them to `columns` of"
+            " its entry."
         )
         yield logging.WARNING, sentence
     if withheld:
         sentence = (
-            f"{name} is written without {', '.join(sorted(withheld))}, because the permit does not include them."
-            f" `comity why {name}` names the rule. If no rule names a column, add it to `columns` of the asset in the"
-            " policy."
+            f"the table that {name} returned is written without {columns_in_words(sorted(withheld))}, because the"
+            f" permit does not include them. `comity why {name}` names the rule."
         )
         yield logging.INFO, sentence
     if rows:

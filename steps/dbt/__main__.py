@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
+from functools import partial
 from pathlib import Path
 
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.exports import note_built
 from comity.steps.dbt.governed_models import HeldModels
-from comity.steps.dbt.internals import run_dbt
+from comity.steps.dbt.internals import run_dbt, run_dbt_observed
 from comity.steps.dbt.plan import read_plan
 
 
@@ -16,7 +18,11 @@ def main(arguments: list[str]) -> None:
     if not arguments:
         raise SystemExit("usage: python -P -m comity.steps.dbt PLAN [DBT-ARGUMENT]...")
     try:
-        run_dbt(arguments[1:], HeldModels(read_plan(Path(arguments[0]))))
+        plan = read_plan(Path(arguments[0]))
+        if plan.in_audit_mode:
+            run_dbt_observed(arguments[1:], partial(note_built, plan))
+        else:
+            run_dbt(arguments[1:], HeldModels(plan))
     except ConfigError as exc:
         # `dagster-dbt` reads dbt's log, and shows its errors in the failure of the step.
         event = {"info": {"level": "error", "name": "Comity", "msg": str(exc)}, "data": {}}

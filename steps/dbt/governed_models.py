@@ -12,24 +12,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.exports import require_clean_query, returned_by_model
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.plan import BuiltModel, Plan, Results, open_private
+from comity.steps.dbt.plan import BuiltModel, Plan, Results
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
 from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.exports import search_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.restricting import without_small_groups
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.permits.checking import excess_of
 from comity.steps.permits.column_names import allowed_names, groups_for
+from comity.steps.permits.export_locks import require_list
+from comity.steps.permits.obligations import is_searched
 from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -44,6 +47,7 @@ class HeldModels:
         self._lock = threading.Lock()
         self._withheld: defaultdict[str, Withheld] = defaultdict(Withheld)
         self._problems: dict[str, TermForm] = {}
+        self._returned: dict[str, ReturnedColumns] = {}
         self._set_aside: dict[str, str] = {}
         self._grown: dict[str, bool] = {}
         """By model: whether its table has kept the rows of earlier runs."""
@@ -94,6 +98,9 @@ class HeldModels:
         # Later batches of a model add to the first one.
         self._grown.setdefault(model.id, not is_known or model.adds_to_table() or model.reads_itself)
         try:
+            if permitted.export is not None and model.id not in self._returned:
+                self._returned[model.id] = returned = returned_by_model(model, permitted)
+                require_list(permitted, returned.columns)
             require_supported(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
                 text = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
@@ -103,6 +110,7 @@ class HeldModels:
             if not _is_limited(permitted):
                 return
             withheld = narrow(model, replace(permitted, values=self._values_of(model)))
+            require_clean_query(model, permitted)
         except UnwritableError as exc:
             raise self._refuse(model, exc.cause) from exc
         if model.adds_to_table() and (excess := _excess(model, permitted)):
@@ -159,7 +167,11 @@ class HeldModels:
                 set_aside=self._set_aside.get(model.id, ""),
                 dataset=model.dataset,
                 keeps_rows=self._grown.get(model.id, False),
-                warnings=clear_statistics(model.name, relation, permitted),
+                warnings=[
+                    *clear_statistics(model.name, relation, permitted),
+                    *search_warnings(model.engine, list(relation.names), permitted),
+                ],
+                returned=self._returned.get(model.id),
             )
         )
 
@@ -210,13 +222,13 @@ class HeldModels:
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
-            self._write(BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            refused = BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem)
+            self._write(replace(refused, returned=self._returned.get(model.id)))
         return model.refusal(f"Comity: {problem.message}")
 
     def _write(self, built: BuiltModel) -> None:
-        """Append a whole line at once."""
-        with self._lock, open(self._plan.results, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(built) + b"\n")
+        with self._lock:
+            self._results.append(built)
 
 
 def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict[str, str]]) -> None:
@@ -271,7 +283,9 @@ def _withhold(model: Model, permitted: PermittedOutput) -> str:
 
 def _is_limited(permitted: PermittedOutput) -> bool:
     """Whether a model may have more than its permit allows."""
-    return bool(permitted.columns or permitted.obligations or permitted.withheld_keys)
+    return bool(
+        permitted.columns or permitted.obligations or permitted.withheld_keys or is_searched(permitted)
+    )
 
 
 def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:

@@ -12,7 +12,7 @@ import functools
 import re
 import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
@@ -438,6 +438,20 @@ def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
     for name in UNHELD:
         cli.commands[name].callback = functools.partial(_refuse_command, name)
     cli(arguments, prog_name="dbt")
+
+
+def run_dbt_observed(arguments: list[str], after: Callable[[Model], None]) -> None:
+    """Run dbt's own command line, and call `after` for each built model. A dbt that does not fit only runs."""
+
+    def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+        result = original()
+        after(Model(given["self"].adapter, given["model"], given["context"]))
+        return result
+
+    with suppress(ConfigError):
+        check_dbt()
+        _replace(import_module("dbt.task.run").ModelRunner, "_execute_model", build)
+    import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
 
 
 def check_dbt() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from comity.node.client import PermittedOutput, SourcesForm, TermForm
+from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.forms import DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.errors import ConfigError
@@ -25,6 +26,7 @@ class Plan:
         values: the keys and lists that obligations need. A plan with them is removed when it is read.
         without_digest: the unique ids of models whose `comity.Table` has `digest=False`.
         sources: the code that the intent names, by dbt's unique ids.
+        in_audit_mode: whether dbt builds as it would alone. Only the columns of `models` are noted then.
     """
 
     models: dict[str, PermittedOutput]
@@ -33,6 +35,7 @@ class Plan:
     values: PermitValues | None = None
     without_digest: list[str] = field(default_factory=list[str])
     sources: SourcesForm = field(default_factory=SourcesForm)
+    in_audit_mode: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,7 @@ class BuiltModel:
         dataset: the place of the relation.
         keeps_rows: whether dbt has added to a table that existed.
         warnings: sentences for the log of the run.
+        returned: for an export, the columns of its query before the permit was applied.
     """
 
     model: str
@@ -66,6 +70,7 @@ class BuiltModel:
     dataset: DatasetForm | None = None
     keeps_rows: bool = False
     warnings: list[str] = field(default_factory=list[str])
+    returned: ReturnedColumns | None = None
 
 
 def open_private(path: str, flags: int) -> int:
@@ -96,6 +101,11 @@ class Results:
         self.path = path
         self._read = 0
         self._built: dict[str, BuiltModel] = {}
+
+    def append(self, built: BuiltModel) -> None:
+        """Append a whole line at once."""
+        with open(self.path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(built) + b"\n")
 
     def so_far(self) -> dict[str, BuiltModel]:
         """The results by dbt's unique ids. A model's last line counts. An unreadable file raises `ConfigError`."""

@@ -16,12 +16,13 @@ from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.restricting import restrict_query, withheld_columns
 from comity.steps.permits.column_names import allowed_names
+from comity.steps.permits.export_locks import require_decided
 from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
     changes_values,
     count_obligations,
     counts_persons,
-    withholds,
+    needs_adapter,
 )
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -119,7 +120,7 @@ def require_supported(model: Model, permitted: PermittedOutput) -> None:
         return
     if is_computed(permitted):
         raise _unsupported(model, f"asks for {_value_codes(permitted)}")
-    if not model.engine.can_restrict and withholds(permitted):
+    if not model.engine.can_restrict and needs_adapter(permitted):
         raise _unsupported(model, "withholds a part of it")
 
 
@@ -159,6 +160,7 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
 def _require_whole(model: Model, permitted: PermittedOutput) -> None:
     """Refuse a seed or Python model, unless its columns are known and all allowed, and the permit has no obligation."""
     names = model.columns_before()
+    require_decided(names, permitted)
     may_be_whole = names and not permitted.obligations
     if may_be_whole and len(allowed_names(names, permitted, model.engine.folded)) == len(names):
         return

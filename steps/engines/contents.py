@@ -16,10 +16,12 @@ from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine,
 from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
 from comity.protocol.writing.encoding import pack
 from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.contact_search import contacts_in
 from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import Result, Rows
+from comity.steps.permits.export_locks import Findings, columns_to_search, harmless_in
 from comity.steps.permits.nested_fields import NESTED, unrestrictable
 from comity.steps.permits.obligations import CountObligation, unfit
 from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
@@ -53,7 +55,12 @@ class EngineRows(Result):
         """The columns that have to lose their values before `require_within` passes."""
         allowed = self.allowed_columns(permitted)
         withheld = self.filled([name for name in self.names if name not in allowed])
-        return withheld + unrestrictable(self.nested_among(allowed), permitted)
+        return [*withheld, *unrestrictable(self.nested_among(allowed), permitted), *self.findings(permitted)]
+
+    def findings(self, permitted: PermittedOutput) -> Findings:
+        """As `Result.findings`, in SQL. Nothing is found if the adapter cannot search."""
+        names = columns_to_search(self.allowed_columns(permitted), permitted)
+        return (contacts_in(self.engine, self.source, names, harmless_in(permitted)) or {}) if names else {}
 
     def require_without(self, names: Sequence[str]) -> None:
         for name in self.filled(sorted(names)):

@@ -13,11 +13,18 @@ from comity.node.client import PermittedOutput
 from comity.node.client.value_forms import PermitValues
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import sql_sources
-from comity.protocol.deciding.column_classes import KEY_BYTES, column_key, exempting_key, keys_of_name
+from comity.protocol.deciding.column_classes import (
+    KEY_BYTES,
+    PERSONAL,
+    column_key,
+    exempting_key,
+    keys_of_name,
+)
 from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.engines.port import Engine
 from comity.steps.permits.column_names import allowed_names, any_case, named, replaced_names
+from comity.steps.permits.export_locks import personal_kept, require_list
 from comity.steps.permits.obligations import changes_in, unfit
 from comity.steps.tables.formats import unwritable
 
@@ -28,6 +35,7 @@ def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> P
     Raises:
         UnwritableError: a column would lose a class, or keep the real values of a replaced column.
     """
+    require_list(permitted, list(engine.columns(rows)) if permitted.has_list else ())
     earlier = [entry.column for entry in (permitted.values or PermitValues()).of(permitted.asset).replaced()]
     changes = [
         change
@@ -40,7 +48,7 @@ def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> P
     if permitted.classed and not lineage.is_read:
         why = "Comity cannot parse the query, so it cannot tell which columns are made from a classed column"
         raise unwritable(
-            "columns_undeclared", f"{why}. Simplify the SQL, or list the asset's columns in the policy"
+            "columns_undeclared", f"{why}. Simplify the SQL, or declare the sources of its columns"
         )
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
@@ -103,6 +111,8 @@ def with_followed_classes(
             more.add(key_of(name))
         elif lost:
             source = "a column" if source == ALL_COLUMNS else f"the column {source!r}"
+            if permitted.has_list and given == PERSONAL:
+                raise personal_kept({name: f"may be made from {source} of the class {PERSONAL}"}, permitted)
             why = f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
             raise unwritable(
                 "columns_undeclared", f"{why} the run, so the record would lose the class. {cure(given)}"

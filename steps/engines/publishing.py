@@ -6,13 +6,14 @@ The node records the version after the commit. If that fails, governed steps ref
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
+from comity.steps.engines.exports import has_text, search_warnings
 from comity.steps.engines.port import Engine
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.query_parsing import as_rows
@@ -20,7 +21,14 @@ from comity.steps.engines.restricting import RestrictedQuery, restrict_query, wi
 from comity.steps.engines.table import Name, Query
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, replaced_names
-from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, require_known, withholds
+from comity.steps.permits.export_locks import require_no_findings
+from comity.steps.permits.obligations import (
+    NAMED_MAX,
+    NOT_ENFORCEABLE,
+    needs_adapter,
+    require_known,
+    withholds,
+)
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -61,12 +69,14 @@ def publish(
     permitted: PermittedOutput | None,
     parts: Mapping[str, PartitionFilter],
     subject: str = "",
+    note: Callable[[Engine, str], None] | None = None,
 ) -> PublishResult:
     """Replace the rows of some partitions. After an error, the table is as it was.
 
     Args:
         permitted: the permit of each of these partitions; None if no policy covers the asset.
         subject: the column that names the person whom a row is about.
+        note: gets the engine and the rows of the query, before any permit is applied to them.
 
     Raises:
         UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
@@ -82,9 +92,13 @@ def publish(
         engine.lock(target.name)
         name = _replaceable_table(target, permit, parts)
         with engine.shielded("the engine does not accept the query"):
-            permit = permit_for_query(engine, rows, permit)
             # No row is read yet, so the engine may name a mistake in the statement.
             engine.columns(rows)
+        if note is not None:
+            with engine.shielded(failing, hides=True):
+                note(engine, rows)
+        with engine.shielded("the engine does not accept the query"):
+            permit = permit_for_query(engine, rows, permit)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
@@ -93,11 +107,14 @@ def publish(
             part = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
             if not engine.can_restrict and part.withheld:
                 raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
-            staged = _staged(
-                target, name, part, is_checked=bool(permit.obligations or subject or any(parts.values()))
+            # A query may give other rows each time, so a search needs them in a table, too.
+            is_checked = (
+                permit.obligations or subject or any(parts.values()) or has_text(engine, rows, permit)
             )
+            staged = _staged(target, name, part, is_checked=bool(is_checked))
             checked = EngineRows(engine, staged, "restricted", "the result of the query")
             columns = require_within(checked, permit)
+            require_no_findings(checked.findings(permit), permit)
             where = _partitions_condition(target, staged, permit, parts)
             subjects = {
                 partition: EngineRows(engine, target.rows(belongs, staged), "restricted").subjects(subject)
@@ -120,7 +137,7 @@ def publish(
                 )
                 for partition, belongs in parts.items()
             }
-    target.warn(*clear_statistics(target.sql, checked, permit))
+    target.warn(*clear_statistics(target.sql, checked, permit), *search_warnings(engine, columns, permit))
     return PublishResult(contents, withheld_report(part.withheld, removed, permit))
 
 
@@ -132,7 +149,7 @@ def _replaceable_table(
     require_known(permitted.obligations)
     if permitted is not _WHOLE:
         require_hashable(target, permitted)
-    if not engine.can_restrict and withholds(permitted):
+    if not engine.can_restrict and needs_adapter(permitted):
         raise _unsupported(engine, "the permit withholds a part of the table")
     if any(partition and not belongs for partition, belongs in parts.items()):
         problem = f"each partition replaces its own rows of {target}: name their column in `partition_column`"

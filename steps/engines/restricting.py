@@ -25,6 +25,7 @@ from comity.steps.permits.column_names import (
     named,
     require_columns,
 )
+from comity.steps.permits.export_locks import require_decided
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     MIN_COUNT,
@@ -92,8 +93,8 @@ def restrict_query(
     """
     types = engine.columns(rows)
     names, groups = list(types), groups_for(list(types), permitted)
-    require_columns(names, groups)
     withheld = withheld_columns(engine, types, permitted)
+    require_columns(names, groups)
     needed = set(names).difference(withheld).union(*(group.grouping for group in groups))
     changes = changes_for(names, permitted, needed)
     conditions = [change for change in changes if change.code in CONDITIONS]
@@ -134,7 +135,11 @@ def restrict_query(
 
 
 def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> list[str]:
-    """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields."""
+    """The columns that the permit takes out. Raises: UnwritableError: none is left, or one with nested fields.
+
+    An export also raises as `require_decided`.
+    """
+    require_decided(list(types), permitted)
     allowed = allowed_names(list(types), permitted, engine.folded)
     if not allowed:
         raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")

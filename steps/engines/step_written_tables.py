@@ -20,6 +20,7 @@ from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import excess_of
 from comity.steps.permits.column_names import any_case, named
+from comity.steps.permits.export_locks import require_list
 from comity.steps.permits.nested_fields import NESTED, allowed_paths
 from comity.steps.permits.obligations import (
     NAMED_MAX,
@@ -27,6 +28,7 @@ from comity.steps.permits.obligations import (
     as_met,
     changes_values,
     limits,
+    needs_adapter,
     withheld_groups,
     withholds,
 )
@@ -68,6 +70,7 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
         UnwritableError: the permit has obligations about values, counts by a withheld column or by replaced persons,
             or withholds a column that the step has `declared`.
     """
+    require_list(permitted, list(declared))
     cure = "Hand Comity a comity.Query or a data frame"
     if changes_values(permitted) or withheld_groups(permitted):
         asked = "; ".join(term.in_words() for term in permitted.obligations)
@@ -205,7 +208,7 @@ def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManag
     """A transaction for one look, unless the permit needs a digest or a check that this table cannot have."""
     engine = target.engine
     require_hashable(target, permitted)
-    if not engine.can_restrict and withholds(permitted):
+    if not engine.can_restrict and needs_adapter(permitted):
         problem = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
         raise unwritable(NOT_ENFORCEABLE, f"{problem}. Return a data frame instead", asset=permitted.asset)
     return engine.reading(f"{target} cannot be read", hides=withholds(permitted))

@@ -34,9 +34,9 @@ from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
-from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepDeferred, StepError
+from comity.steps.course.exports import observe
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
@@ -51,6 +51,7 @@ from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.column_names import changes_of_columns
+from comity.steps.permits.export_locks import undecided_among
 from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
 from comity.steps.storage.files.named_file import NamedFile, require_whole
@@ -181,7 +182,13 @@ class _Process:
         if answer.outcome not in GOES_AHEAD:
             return report
         course = _CommandCourse(
-            self.client, form, answer, wait_max_s=plan.wait_s, plan=plan, measured=measured
+            self.client,
+            form,
+            answer,
+            wait_max_s=plan.wait_s,
+            project=Path(plan.folder),
+            plan=plan,
+            measured=measured,
         )
         try:
             self._work(course, report)
@@ -196,6 +203,7 @@ class _Process:
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "defer" if isinstance(exc, StepDeferred) else "refuse", exc.causes
             report.intent, report.needs = exc.intent or report.intent, exc.needs
+        course.exports.note_stop(cause for output in report.outputs.values() for cause in output.causes)
         return report
 
     def _work(self, course: Course, report: ProcessReport) -> None:
@@ -310,7 +318,10 @@ class _Process:
         """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
         permitted = dict(zip(self.plan.outputs, course.all_permitted(), strict=False))
         for name, output in permitted.items():
-            if self.plan.outputs[name].format == "file":
+            if self.plan.outputs[name].format == "file" and output.has_list:
+                course.exports.send_unseen(output, course.answer, "its file is neither CSV nor Parquet")
+                permitted[name] = course.exports.adapted(output)
+            elif self.plan.outputs[name].format == "file":
                 require_whole(output)
             elif not self.plan.outputs[name].narrows:
                 require_met_by_work(output)
@@ -375,7 +386,13 @@ class _Output:
             return
         written = self.planned.written(self.place)
         if course.answer.in_audit_mode:
-            report_contact_columns(course.client, self.planned.asset, lambda: self.store.described(written))
+            observe(
+                course.client,
+                course.form,
+                course.answer,
+                self.planned.asset,
+                lambda: self.store.described(written),
+            )
         course.compare(self.planned.asset, written, self.store.described)
 
     def put_plain(self, report: MadeOutput) -> None:
@@ -474,10 +491,15 @@ def _table_in(path: Path) -> object:
 
 def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
     """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
-    asset, gone = planned.asset, kept.columns_withheld
+    asset, unlisted = planned.asset, undecided_among(kept.columns_withheld, permitted)
+    gone = [name for name in kept.columns_withheld if name not in unlisted]
     undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]
     others = [name for name in gone if name not in undeclared]
     sentences: list[str] = []
+    if unlisted and permitted.export is not None:
+        sentences.append(
+            f"{_dropped_columns_text(unlisted)}: not listed in `keep`. Run `{permitted.export.review}`"
+        )
     if undeclared:
         sentences.append(
             f"{_dropped_columns_text(undeclared)}: not listed in `columns` of the output in the intent file"
@@ -486,8 +508,7 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
         sentences.append(f"{_dropped_columns_text(others)}: not listed in `columns` of {asset} in the policy")
     elif others:
         sentences.append(
-            f"{_dropped_columns_text(others)}: not included in the permit. `comity why {asset}` names the rule."
-            " If no rule names a column, add it to `columns` of the asset in the policy"
+            f"{_dropped_columns_text(others)}: not included in the permit. `comity why {asset}` names the rule"
         )
     sentences += [
         f"{'1 row is' if part.rows == 1 else f'{part.rows} rows are'} left out: the permit asks for {part.obligation}"

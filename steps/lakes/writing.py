@@ -25,6 +25,7 @@ from comity.steps.lakes.port import DataFile, FileColumn, Hashes, Lake
 from comity.steps.lakes.schema_fitting import fitted, misfit
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.column_names import allowed_names, any_case, groups_for, named, replaced_names
+from comity.steps.permits.export_locks import columns_to_search
 from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
@@ -32,6 +33,7 @@ from comity.steps.permits.obligations import (
     as_met,
     changes_in,
     counts_persons,
+    is_searched,
     keeps,
     limits,
     withheld_groups,
@@ -344,6 +346,10 @@ class LakeOutput:
         hashing = hashlib.sha256(
             ascii([[name for name in lake.schema.names if name not in allowed], terms]).encode()
         )
+        if is_searched(permitted):
+            hashing.update(
+                ascii(["searched", sorted(columns_to_search(lake.schema.names, permitted))]).encode()
+            )
         lists = (permitted.values or PermitValues()).lists
         for name in sorted(
             str(term.parameters["list"]) for term in permitted.obligations if term.code in LISTS

@@ -24,6 +24,14 @@ from comity.steps.permits.column_names import (
     require_classes,
     require_columns,
 )
+from comity.steps.permits.export_locks import (
+    Findings,
+    TableSearch,
+    columns_to_search,
+    require_decided,
+    require_list,
+    require_no_findings,
+)
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
     NAMED_MAX,
@@ -97,6 +105,15 @@ class Result:
         parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))
         return sum(report.rows for report in counted(parts, [obliged]).withheld)
 
+    def findings(self, permitted: PermittedOutput) -> Findings:
+        """The addresses and numbers in an export's kept text. Nothing is found in rows that nobody has seen."""
+        if not columns_to_search(self.names, permitted):
+            return {}
+        search = TableSearch(self.names, permitted)
+        for part in self.parts_of(search.names):
+            search.add(part)
+        return search.findings()
+
     def parts_of(self, names: Sequence[str]) -> Iterable[Table]:
         return self.parts(names) if self.parts is not None else ()
 
@@ -113,9 +130,17 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
         UnwritableError: it has a column that is not allowed, an unmasked value, a row that fails a condition, or a
             group or count below its minimum. Or nobody can tell: nested fields may hide data, or an obligation needs
             rows or columns that cannot be seen. Rows `written` by the work never pass a replacement or a condition.
+            An export also needs its list, and kept text without addresses and numbers.
     """
     allowed = result.allowed_columns(permitted)
-    result.require_without([name for name in result.names if name not in allowed])
+    beyond = [name for name in result.names if name not in allowed]
+    require_list(permitted, result.names)
+    try:
+        result.require_without(beyond)
+    except UnwritableError:
+        if result.rows == "written":
+            require_decided(beyond, permitted)
+        raise
     require_flat(result.nested_among(allowed), permitted)
     if result.parts is None:
         _require_checkable_without_rows(result, permitted)
@@ -123,6 +148,8 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
         require_met_by_work(permitted)
     _require_changes_applied(result, allowed, permitted)
     _require_groups(result, allowed, permitted)
+    if result.rows != "restricted":
+        require_no_findings(result.findings(permitted), permitted)
     return list(allowed.values())
 
 

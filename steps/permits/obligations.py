@@ -104,7 +104,19 @@ def person_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
 
 def withholds(permitted: PermittedOutput) -> bool:
     """Whether a permit withholds anything that was asked for."""
+    if is_unseen(permitted):
+        return False
     return permitted.mode != "execute" or bool(permitted.obligations) or not permitted.all_columns
+
+
+def is_unseen(permitted: PermittedOutput) -> bool:
+    """Whether an export is made only from closed exports, and Comity does not look at what it sends."""
+    return permitted.export is not None and permitted.export.is_unseen
+
+
+def needs_adapter(permitted: PermittedOutput) -> bool:
+    """Whether only an engine that can restrict serves a permit. A table may have only listed columns by itself."""
+    return bool(permitted.obligations) if permitted.has_list else withholds(permitted)
 
 
 def changes_values(permitted: PermittedOutput) -> bool:
@@ -124,7 +136,12 @@ def counts_persons(permitted: PermittedOutput) -> bool:
 
 def limits(permitted: PermittedOutput) -> bool:
     """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
-    return withholds(permitted) or bool(permitted.columns)
+    return withholds(permitted) or bool(permitted.columns) or is_searched(permitted)
+
+
+def is_searched(permitted: PermittedOutput) -> bool:
+    """Whether the kept text of an output is searched for addresses and numbers."""
+    return permitted.export is not None and permitted.export.is_searched
 
 
 def keeps(permitted: PermittedOutput, column: str) -> bool:

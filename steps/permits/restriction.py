@@ -22,6 +22,7 @@ from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits import original_types
 from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
+from comity.steps.permits.export_locks import TableSearch, require_decided
 from comity.steps.permits.masking import BatchMasker
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
@@ -76,6 +77,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
         reads_once = is_query(value) or not source.again
         return _restricted_whole(pa.concat_tables(first) if reads_once and first else value, permitted)
+    require_decided(first[0].column_names, permitted)
     obligations = groups_for(first[0].column_names, permitted)
     masker = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obliged in obligations for name in obliged.columns}
@@ -103,6 +105,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
         frame: Any = value
         names = list(frame.columns)
         check_names(names, recorded=False)
+        require_decided(names, permitted)
         changes = changes_of_columns(names, permitted)
         wanted = {change.column for change in changes if change.code in CONDITIONS}
         wanted.update(permitted.allowed(names))
@@ -110,6 +113,7 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
     table = arrow_table(value)
+    require_decided(table.column_names, permitted)
     obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
     masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
@@ -117,16 +121,20 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTa
     groups = counted([table], obligations)
     table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
     check_names(table.column_names)
+    search = TableSearch(table.column_names, permitted)
+    search.add(table)
+    search.require_clean()
     return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
 
 
 @shows_no_value
 def _restricted_in_class(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
-    names = (columns_in(value) if permitted.columns else None) or []
+    names = (columns_in(value) if permitted.columns or permitted.has_list else None) or []
     beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
     if not beyond and not withholds(permitted):
         return RestrictedTable(None, (), (), value)
+    require_decided(names, permitted)
     if not original_types.can_keep(type(value), permitted):
         return RestrictedTable(
             None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond)
@@ -145,7 +153,8 @@ def _restricted_in_batches(
 ) -> RestrictedTable:
     """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
 
-    The source may have changed since, so the kept rows are counted again. A small group raises after the last batch.
+    The source may have changed since, so the kept rows are counted again. A small group raises after the last batch,
+    and so does a value that an export's kept text must not have.
     """
     rest = iter(tables)
     head = next(rest)
@@ -153,11 +162,14 @@ def _restricted_in_batches(
     check_names(example.column_names)
 
     def permitted_batches() -> Iterator[Table]:
-        recount = Groups(groups.obligations)
+        recount, search = Groups(groups.obligations), TableSearch(example.column_names, permitted)
         for table in chain([head], rest):
             kept = groups.kept(table)
             recount.add(kept)
-            yield _within_columns(groups.without_persons(kept), permitted)[0]
+            kept, _ = _within_columns(groups.without_persons(kept), permitted)
+            search.add(kept)
+            yield kept
+        search.require_clean()
         recount.settle()
         if recount.withheld:
             raise unwritable(

@@ -27,6 +27,15 @@ NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
 
 
+def no_table(kind: type) -> str:
+    """Say that a function's value of this class is not a table."""
+    return (
+        "its function returns no value"
+        if kind is NoneType
+        else f"{with_article(kind.__name__)} is not a table"
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class ValueSummary:
     """A description of the value that an IO manager of the project got.
@@ -96,9 +105,7 @@ class OutputUnderPermit:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = f"{with_article(kind.__name__)} is not a table"
-        if kind is NoneType:
-            what = "its function returns no value"
+        what = no_table(kind)
         if self.needs_place(kind) and self.place is None:
             return self.unseen(what)
         may_hide_class = self._undeclared() and self.place is None and issubclass(kind, NO_ROWS)

@@ -16,11 +16,13 @@ from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
 from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured
+from comity.steps.engines.exports import has_text
 from comity.steps.engines.port import Function
 from comity.steps.engines.restricting import restrict_query, withheld_report
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.column_names import allowed_names, any_case, filtering_names
+from comity.steps.permits.export_locks import require_no_findings
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
 from comity.steps.storage.port import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, unwritable
@@ -92,6 +94,8 @@ def as_query(frame: Any, target: Target) -> Generator[Query]:
 def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
     """Apply a permit to a frame. Obligations are applied now, because Spark loses the old rows if a write fails.
 
+    The rows of an export with kept text are computed now, too, so that the store gets the rows that were searched.
+
     Raises:
         UnwritableError: the frame cannot be brought within the permit.
         EngineFailedError: Spark fails.
@@ -100,13 +104,14 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
     frame = _without_labels(frame) if withholds(permitted) else frame
     with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
         part = restrict_query(engine, rows, permitted)
-        if not permitted.obligations:
+        if not permitted.obligations and not has_text(engine, rows, permitted):
             return PermittedFrame(frame.drop(*part.withheld), withheld_report(part.withheld, 0, permitted))
         # The checkpoint has neither the withheld values nor the function with the key.
         kept = engine.checkpoint(part.select(), eager=True)
         try:
             checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
             require_within(checked, permitted)
+            require_no_findings(checked.findings(permitted), permitted)
             names = filtering_names(checked.names, permitted)
             count, *distinct = checked.counts(names)
         except BaseException:

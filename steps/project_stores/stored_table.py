@@ -23,6 +23,7 @@ from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS,
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, filtering_names, named
+from comity.steps.permits.export_locks import Findings, columns_to_search
 from comity.steps.permits.masking import meets
 from comity.steps.permits.obligations import (
     NAMED_MAX,
@@ -284,6 +285,15 @@ class _Stored(Result):
             return super().meets(change, values)
         return all(meets(pa.chunked_array([texts]), change, values) for texts in self._texts(change.column))
 
+    def findings(self, permitted: PermittedOutput) -> Findings:
+        """The new rows were searched before the store got them."""
+        if not self.summary.had_data or not columns_to_search(self.names, permitted):
+            return {}
+        return self._searched(permitted) if self.has_more() else {}
+
+    def _searched(self, permitted: PermittedOutput) -> Findings:
+        return super().findings(permitted)
+
     def has_more(self) -> bool:
         """Whether the table has other rows beside the new ones."""
         return self.seen.rows() > self.summary.rows or any(
@@ -316,6 +326,9 @@ class _StoredFrame(_Stored):
 
     def nested_among(self, names: Iterable[str]) -> Iterator[str]:
         return self._rows.nested_among(names)
+
+    def _searched(self, permitted: PermittedOutput) -> Findings:
+        return self._rows.findings(permitted)
 
     def too_few(self, obliged: CountObligation) -> int:
         return self._rows.too_few(obliged)

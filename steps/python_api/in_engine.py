@@ -13,10 +13,12 @@ from comity.protocol.writing.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
+from comity.steps.course.exports import in_audit_mode
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
+from comity.steps.engines.exports import noting
 from comity.steps.engines.publishing import PublishResult, publish, require_publishable
 from comity.steps.engines.query_parsing import tables_read
 from comity.steps.engines.reading import loaded_as, some_rows
@@ -107,13 +109,16 @@ class InEngine(Place):
         return None
 
     def publish(self, course: Course, permitted: PermittedOutput | None) -> PublishResult:
-        with opened(self._table, self.asset.name) as target, ExitStack() as stack:
+        export = permitted or in_audit_mode(course.answer, self.name)
+        # A frame of Spark is noted when it is handed over.
+        noted = noting(export if isinstance(self._query, Query) else None, course.exports.note)
+        with noted as note, opened(self._table, self.asset.name) as target, ExitStack() as stack:
             query = self._query
             if isinstance(query, Query):
                 self._require_declared(course, target, query)
             else:
                 query = stack.enter_context(as_query(query, target))
-            return publish(target, query, permitted, self._parts, self.asset.subject)
+            return publish(target, query, permitted, self._parts, self.asset.subject, note)
 
     def look(self, course: Course, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
         with opened(self._table, self.asset.name) as target:

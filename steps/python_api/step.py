@@ -7,18 +7,19 @@ import logging
 import sys
 import time
 import uuid
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial, reduce
+from functools import cache, partial, reduce
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client.export_signs import sign_of_leaving
 from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
-from comity.steps.course.column_copies import report_contact_columns
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
     ReadRefused,
@@ -30,10 +31,12 @@ from comity.steps.course.errors import (
     unavailable,
     unusable,
 )
+from comity.steps.course.exports import observe
 from comity.steps.course.versions import NewVersion
 from comity.steps.course.withheld_messages import withheld_sentences
 from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
+from comity.steps.evidence.own_writes import OwnWrite, own_writes_in_block
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
@@ -43,7 +46,7 @@ from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place_base import Place
 from comity.steps.python_api.places import WithCaller, places_of
-from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
+from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import FileError, FileMissingError, StoredVersion
@@ -156,7 +159,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         together=True,
     )
     form, code = with_source(_with_authority(form, credential, ticket, node), code, caller)
-    return _governed(form, code, node, wait_max_s, reading, writing)
+    return _governed(form, code, node, wait_max_s, reading, writing, _scan_of(caller))
 
 
 class Step:
@@ -286,8 +289,13 @@ class Step:
             place.write(self._course, place.table_of(table))
         if self._course.answer.in_audit_mode:
             store = place.store
-            report_contact_columns(
-                self._course.client, place.name, lambda: store.described(table) if store else table
+            course = self._course
+            observe(
+                course.client,
+                course.form,
+                course.answer,
+                place.name,
+                lambda: store.described(table) if store else table,
             )
         self._written[id(place)] = place
 
@@ -422,8 +430,9 @@ def _governed(
     wait_max_s: float,
     inputs: Sequence[Place],
     outputs: Sequence[Place],
+    scan: Callable[[], Sequence[OwnWrite]],
 ) -> Generator[Step]:
-    """Take a block through the course of a step."""
+    """Take a block through the course of a step. `scan` finds the calls by which it writes data itself."""
     course = _permitted_course(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
@@ -441,10 +450,13 @@ def _governed(
                 with _refusing(WriteRefused, f"{place.name} is not materialized", course):
                     place.begin(course)
         course.client.work_begins(log.warning)
+        for output in permitted:
+            course.exports.warn_of_own_writes(output, scan)
         yield block
         block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except StepError as exc:
         course.say_failed(exc.codes)
+        course.exports.note_stop(exc.causes)
         if exc.is_local:
             course.say_stopped(f"Comity: {exc}", exc.codes)
         raise
@@ -458,6 +470,10 @@ def _governed(
         raise
     finally:
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def _scan_of(caller: FrameType) -> Callable[[], Sequence[OwnWrite]]:
+    return cache(partial(own_writes_in_block, caller))
 
 
 def _permitted_course(
@@ -526,6 +542,12 @@ def _with_authority(
     return replace(form, credential=credential, ticket=signed)
 
 
+def _sign_of(place: Place) -> str:
+    store = place.store
+    is_published = isinstance(store, Files) and published_by(store.publish, place.asset.name) is not None
+    return sign_of_leaving("", published=is_published)
+
+
 def _output_form(place: Place) -> OutputForm:
     asset, store = place.asset, place.store
     return OutputForm(
@@ -535,6 +557,7 @@ def _output_form(place: Place) -> OutputForm:
         reversible=store is not None and store.versions > 0,
         isolates=store is not None,
         external_effect=asset.external_effect,
+        sign=_sign_of(place),
         column_notes=asset.column_notes(),
         # Nobody can tell beforehand whether `save` replaces the table.
         keeps_rows=isinstance(place, WithCaller) or asset.writes_itself,

@@ -17,7 +17,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.contradictions import proof_of
 from comity.protocol.bodies.execution import ColumnNote, Content, Item, ItemClass, Observation
-from comity.protocol.bodies.governance import AssetRule, ColumnClass
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.code_reviews import AUTHORED, REVIEWED
 from comity.protocol.deciding.column_classes import ClassedColumns, column_key
@@ -89,6 +89,30 @@ NAMED = (
 )
 
 
+_LIFTS = ("personal-stays",)
+_LISTED = ("ward", "Email", "login", "born", "mean_age", "contact")
+EXPORTS = tuple(
+    AssetRule(f"*/exports/{name}", "outgoing", export=export)
+    for name, export in (
+        ("unlisted", Export(any_column=False, lifts=_LIFTS)),
+        ("listed", Export(False, _LISTED, lifts=_LIFTS, withheld=("notes",))),
+        ("decided", Export(False, _LISTED, ("mean_age",), ("login",), ("email",), lifts=_LIFTS)),
+        ("by_class", Export(False, _LISTED, replaced_classes=("personal",), lifts=_LIFTS)),
+        ("any", Export(any_column=True, plain=("login",), lifts=_LIFTS)),
+    )
+)
+_OF_EXPORTS = """
+@id("personal-stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when { resource.column_class == "personal" };
+
+@id("mask-decided") @mode("restrict") @reason("mask") @obliges("fixed(columns=email)")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/exports/decided" };
+
+@id("mask-class") @mode("restrict") @reason("mask") @obliges("fixed(class=personal)")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/exports/by_class" };
+"""
+
 _REGION = ("east.example", "west.example", "far.example")
 
 
@@ -110,6 +134,15 @@ class _Telling:
                 rules=policy.rules + OF_CODE + VOUCHED_RULE,
                 recognises=(recognition_of(self.region, "The Region"),),
                 critical=("recognises",),
+            )
+        if edition >= Edition.SIXTH:
+            policy = msgspec.structs.replace(
+                policy,
+                assets=(*EXPORTS, *policy.assets),
+                rules=policy.rules + _OF_EXPORTS,
+                closed=("outgoing",),
+                column_classes=(ColumnClass("*email", "personal"),),
+                critical=("closed", "column_classes", "recognises"),
             )
         self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
         if edition >= Edition.THIRD:
@@ -147,6 +180,7 @@ def build(edition: Edition) -> Bundle:
         *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
         *((_reviews, _vouched) if edition >= Edition.FOURTH else ()),
         *((_salted,) if edition >= Edition.FIFTH else ()),
+        *((_exports,) if edition >= Edition.SIXTH else ()),
         _epochs,
     )
     for part in parts:
@@ -646,6 +680,31 @@ def _replaced(telling: _Telling) -> None:
         )
         group = ItemClass(f"{NORTH}/replaced", (Item(1),), ("inst", "site", "t"), column_notes=notes)
         telling.ask(north.intent(groups=(group,), run="copied"))
+
+
+def _exports(telling: _Telling) -> None:
+    """Lists of columns, and the lines that hold against inherited classes."""
+    north = telling.world[NORTH]
+    content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=("ward", "work_email"))
+    source = north.actuate(
+        permit_of(telling.world, north.intent("plain/people", run="people")), content=content
+    )
+    notes = (
+        ColumnNote("contact", sources=("email",), copy_of=("email",)),
+        *(ColumnNote(name, sources=("work_email",)) for name in ("login", "mean_age")),
+    )
+
+    def export(name: str, *columns: str, listed: bool = True) -> ItemClass:
+        asset = f"{NORTH}/exports/{name}"
+        return ItemClass(asset, (Item(1),), columns, (source.id,), column_notes=notes, listed=listed)
+
+    lists = (export(name, *_LISTED, "notes") for name in ("listed", "decided", "by_class"))
+    telling.ask(north.intent(groups=(export("unlisted"), *lists, export("any", listed=False)), run="exports"))
+    telling.ask(north.intent(groups=(export("listed", listed=False),), run="evading"))
+    for name, column in (("within", "WARD"), ("beyond", "notes")):
+        permit = permit_of(telling.world, north.intent(groups=(export("listed", "ward"),), run=name))
+        version = north.actuate(permit, content=msgspec.structs.replace(content, columns=(column,)))
+        telling.ask(north.intent("plain/of_export", inputs=(version.id,), run=f"of-{name}"))
 
 
 def _reviews(telling: _Telling) -> None:

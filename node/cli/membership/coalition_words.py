@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.output import Console, table
@@ -24,6 +24,8 @@ _WORDS: Final[Mapping[str, str]] = {
     "weight_min": "minimum weight",
     "ballots": "signatures that a change needs",
     "class": "class of authority",
+    "closed": "closed data classes",
+    "column_classes": "classes of columns in all assets",
     "releases": "copies for members",
     "rules": "text of the rules",
     "sealed": "sealed data classes",
@@ -203,6 +205,10 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     if policy["releases"]:
         rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
         table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
+    if policy.get("closed"):
+        out.print(f"  Closed, so only listed columns leave: {', '.join(policy['closed'])}.")
+    if policy.get("column_classes"):
+        out.print(f"  In all assets: {_classes(policy['column_classes'])}.")
     if policy.get("sealed"):
         out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
     for recognition in policy.get("recognises", ()):
@@ -228,12 +234,36 @@ def _recognition(entry: Any) -> str:
 
 def _columns(asset: Any) -> str:
     parts = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
-    by_class: dict[str, list[str]] = {}
-    for column in asset.get("column_classes", ()):
-        by_class.setdefault(column["class"], []).append(named(column["name"]))
-    parts += [f"{data_class}, if present: {', '.join(names)}" for data_class, names in by_class.items()]
+    parts += _export_lines(asset["export"]) if "export" in asset else []
+    parts.append(_classes(asset.get("column_classes", ())))
     parts += [f"unchanged names in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
     return "; ".join(filter(None, parts)) or "-"
+
+
+def _classes(columns: Iterable[Any]) -> str:
+    by_class: dict[str, list[str]] = {}
+    for column in columns:
+        by_class.setdefault(column["class"], []).append(named(column["name"]))
+    return "; ".join(
+        f"{data_class}, if present: {', '.join(names)}" for data_class, names in by_class.items()
+    )
+
+
+def _export_lines(export: Any) -> list[str]:
+    lines = {
+        "keep_personal": "personal, and may leave",
+        "plain": "not personal",
+        "replaced": "replaced",
+        "withhold": "withheld",
+    }
+    stated = [
+        f"{words}: {', '.join(map(named, export[line]))}" for line, words in lines.items() if export[line]
+    ]
+    has_decided = any(export[line] for line in ("keep_personal", "plain", "replaced"))
+    if has_decided and export["lifts"]:
+        stated.append(f"these lines hold against the rules {', '.join(map(named, export['lifts']))}")
+    kept = "any column" if export["keep"] == ["*"] else ", ".join(map(named, export["keep"])) or "nothing yet"
+    return [f"keeps {kept}", *stated]
 
 
 def _recipients(release: Any) -> str:
@@ -269,6 +299,8 @@ def _without_common_names(change: Any) -> Sequence[Any]:
     if change["what"] == "table":
         lines: list[list[str]] = [value["words"] if value else [] for value in values]
         return ["\n".join(line for line in own if line not in other) for own, other in (lines, lines[::-1])]
+    if change["what"] == "column_classes":
+        return [[name for name in own if name not in other] or None for own, other in (values, values[::-1])]
     if (change["what"], change["change"]) != ("asset", "changed"):
         return values
     old, new = (value.get("column_classes", ()) for value in values)
@@ -320,6 +352,8 @@ _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
         "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
         or "any copy"
     ),
+    "closed": lambda value: ", ".join(value) or "none",
+    "column_classes": lambda value: _classes(value) or "none",
     "sealed": lambda value: ", ".join(value) or "none",
     "observation_weight": lambda value: f"{value} ppm",
     "weight_min": lambda value: f"{value} ppm",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.first_rules import ClosedOption, DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -42,7 +42,7 @@ PORTS: Final = range(14_000, 20_000)
 @command(
     app,
     "init",
-    "comity init clinic-north.example",
+    "comity init clinic-north.example --closed",
     "comity init clinic-north.example --address node.clinic-north.example:4001",
     "comity init clinic-north.example --home /srv/comity --dagster my_project",
     "comity init clinic-north.example --organization-key 'pkcs11:token=comity?module-path=/usr/lib/vendor.so'",
@@ -54,6 +54,7 @@ def init(
         argument("DOMAIN", "Your organization, as its domain. Without it the command asks."),
     ] = None,
     dagster: DagsterOption = None,
+    closed: ClosedOption = None,
     address: PartnersAddressOption = None,
     listen: Annotated[
         str | None,
@@ -69,8 +70,8 @@ def init(
     """Create your organization's node: its directory, its keys, and a coalition of one with rules in force.
 
     The command reads the Dagster project in the current folder, or else its scripts with `comity.step`. It runs no
-    asset and reads no rows. It writes proposed rules to the folder `comity` there: they drop columns with personal
-    names from the assets that leave the organization. Rules that exist in that folder are used as they are.
+    asset and reads no rows. It writes proposed rules to the folder `comity` there. Under closed rules, an asset that
+    leaves the organization has only the columns that somebody has listed. Rules that exist there are used as they are.
 
     An asset seems to leave if Comity's IO manager publishes it, or if its name, group or IO manager has a word such
     as `export`. Columns are read from `dagster/column_schema`, the output's type, dbt, the newest materialization, or
@@ -106,7 +107,7 @@ def init(
     # Rules can be above the project, up to the root of the repository.
     held = local_node_for(base)
     folder = Path(os.path.relpath(held.rules)) if held.ruled else base / RULES_FOLDER
-    proposed = propose_rules(folder, dagster, as_json=at.as_json)
+    proposed = propose_rules(folder, dagster, as_json=at.as_json, closed=closed)
     _create_node(hand, replace(wanted, organization_key=key), folder / POLICY_FILE, folder / TAXONOMY_FILE)
     value: dict[str, Any] = {
         "home": str(home.path),

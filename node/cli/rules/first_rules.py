@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.options import option
+from comity.node.cli.terminal.options import flag, option
 from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
+from comity.node.client.export_forms import REVIEW
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -24,10 +26,30 @@ DagsterOption = Annotated[
         "PATH", "The folder or the definitions file of a Dagster project to propose rules for.", "--dagster"
     ),
 ]
+ClosedOption = Annotated[
+    bool | None,
+    flag(
+        "--closed/--open",
+        "Propose rules under which only listed columns leave, or any column without a personal name. The default is"
+        " --closed at a terminal, and --open in a script.",
+    ),
+]
+
+
+def wants_closed(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
+    """Whether to propose a closed policy. A script that names neither has exports that must go on running."""
+    if closed is not None:
+        return closed
+    return not as_json and sys.stdin.isatty()
 
 
 def propose_rules(
-    folder: Path, dagster: Path | None, *, as_json: bool, scripts: Path | None = None
+    folder: Path,
+    dagster: Path | None,
+    *,
+    as_json: bool,
+    scripts: Path | None = None,
+    closed: bool | None = None,
 ) -> dict[str, Any]:
     """Write the rules that a folder lacks. Return the files, and what was found in the project, as JSON values.
 
@@ -36,6 +58,7 @@ def propose_rules(
     Args:
         dagster: the folder of the project. If it is None, the current folder may have one, or scripts.
         scripts: the folder of scripts to read instead.
+        closed: the value of `ClosedOption`.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
@@ -62,10 +85,13 @@ def propose_rules(
         # A policy without a Cedar file gets the rule by itself.
         if rule and source.rules_path.suffix != ".toml":
             lacking[str(source.rules_path)] = rule
-    files, notable = proposed_files(tables, {name for entry in read.values() for name in entry.read})
+    is_closed = wants_closed(closed, as_json=as_json)
+    only_read = {name for entry in read.values() for name in entry.read}
+    files, notable = proposed_files(tables, only_read, is_closed=is_closed)
     return {
         "written": list(map(str, write_missing(folder, files))),
         "ruled": ruled,
+        "closed": is_closed and not ruled,
         "policy": str(folder / POLICY_FILE),
         "locations": list(read),
         "assets": len(tables),
@@ -136,15 +162,12 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
     for line in effects or ["No asset is known to leave the organization, so nothing is dropped yet."]:
         out.print(line)
     out.print(f'An asset leaves if its entry in {value["policy"]} has data_class = "outgoing".')
-    out.print(
-        "It loses the columns in that file's list `personal`: those found in your code, and usual names such as *email."
-    )
-    out.print(
-        "Comity has read only your code. Add the other personal columns of your files and databases to that list."
-    )
-    out.print("Its step has to return a table, such as a DataFrame. Other results are refused.")
-    out.print("Remove calls such as to_csv from that step: a file that it writes itself keeps all columns.")
-    out.print("It also loses such a column that its own step renames. To follow a rename in an earlier step,")
-    out.print("list the names below [column_classes.internal], too, and run all steps again.")
-    out.print("An entry that masks such a column then has to list its columns: see docs/masking.md.")
+    if value["closed"]:
+        out.print('It then stores only the columns that its entry lists, as in keep = ["ward", "days"].')
+        out.print(f"Write these lists by hand, or run your pipeline once and then: {REVIEW}")
+    else:
+        out.print(
+            "These rules are open: it loses only the columns in that file's list `personal`, and any other leaves."
+        )
+        out.print(f"To let only listed columns leave, run your pipeline once and then: {REVIEW}")
     out.print(f"For a first policy, edit only {value['policy']}.")

@@ -11,7 +11,7 @@ import typer
 
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.first_rules import ClosedOption, DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -64,18 +64,19 @@ def template(
         Path | None,
         option("DIR", "A folder of scripts with `comity.step` to propose rules for.", "--scripts"),
     ] = None,
+    closed: ClosedOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Write a taxonomy, a policy and its rules to start from, with comments. docs/rules.md has more rules.
 
-    With --dagster or --scripts the rules are proposed from a project, as by `comity init`: they drop personal columns
-    from assets that leave the organization. If the folder has rules already, the command prints the entries that they
-    lack, such as those of new assets. Without these options, it writes an example for a coalition.
+    With --dagster or --scripts the rules are proposed from a project, as by `comity init`. If the folder has rules
+    already, the command prints the entries that they lack, such as those of new assets. Without these options, it
+    writes an example for a coalition.
     """
     if scripts is not None and (dagster is not None or not scripts.is_dir()):
         raise ConfigError("--scripts needs a folder that exists, and cannot be combined with --dagster")
     if dagster is not None or scripts is not None:
-        value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts)
+        value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts, closed=closed)
         show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
         return
     from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE

@@ -172,7 +172,7 @@ def _forecast_permits(
 ) -> list[AssetForecast]:
     """The own assets of an entry that have a version, each judged with the inputs of that version."""
     own, forecasts = f"{hand.config().member}/", list[AssetForecast]()
-    names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) is entry)
+    names = sorted(asset for asset in assets if asset.startswith(own) and policy.entry_for(asset) == entry)
     for asset in names[:FORESEEN_MAX]:
         with suppress(NodeError):
             if versions := newest_lineage(hand.reader(), asset):

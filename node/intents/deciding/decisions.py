@@ -51,6 +51,7 @@ from comity.node.core.crossings import crossed_by, together
 from comity.node.facts import step_answers
 from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import is_apart
+from comity.node.facts.exports import closed_among
 from comity.node.facts.salting import PermittedIntent, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.intents.deciding import filing, joint_decision
@@ -71,9 +72,10 @@ from comity.node.intents.drafting.shares import (
     is_step_in_audit_mode,
     shares_in_one_way,
 )
-from comity.protocol.bodies.execution import Intent
+from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.execution_modes import way_in
+from comity.protocol.writing.verified import VerifiedRecord
 
 LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
@@ -174,17 +176,27 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
 
 
 def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAnswer:
-    """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys."""
+    """The answer with the outputs that any of their coalitions seals or salts, and the inputs that need keys.
+
+    For a closed export, it also names the inputs that are closed exports in any coalition.
+    """
     outputs, inputs, step = set[str](), set[str](), list[PermittedIntent]()
+    read_by_all: list[tuple[CoalitionCore, VerifiedRecord[Actuation]]] = []
     for decision in decided:
         intent, permit = decision.tracked.intent, decision.tracked.standing_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
             outputs.update(out.group.asset for out in sealed_outputs(decision.core, intent.body, permit.body))
             read = inputs_permitted(decision.core, intent, permitted_classes(intent.body, permit.body.claims))
-            inputs.update(version.body.asset for holder, version in read if is_sealed(holder, version))
+            read_by_all += read
+    inputs.update(version.body.asset for holder, version in read_by_all if is_sealed(holder, version))
+    has_list = any(output.has_list for output in met.outputs)
     return replace(
-        met, sealed=sorted(outputs), sealed_inputs=sorted(inputs), salted=sorted(salted_outputs(step))
+        met,
+        sealed=sorted(outputs),
+        sealed_inputs=sorted(inputs),
+        salted=sorted(salted_outputs(step)),
+        closed_inputs=closed_among(read_by_all) if has_list else [],
     )
 
 

@@ -16,6 +16,7 @@ from comity.attestation.machines.tracked_intent import TrackedIntent
 from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
+from comity.node.facts.exports import strictest
 from comity.node.facts.step_answers import PERMITTED, UNSETTLED, WITHDRAWN
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Claim, ItemClass
@@ -207,11 +208,17 @@ def met_outputs(
 
 def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
     """The meet of what several coalitions permit of one output; None if no column is left."""
-    declared = next((part.columns for part in parts if part.columns), list[str]())
+    # A list takes a name in any letter case, and a definition only as it is spelled there.
+    declaring = sorted((part for part in parts if part.columns), key=lambda part: part.has_list)
+    declared = declaring[0].columns if declaring else []
+    export = strictest([part.export for part in parts if part.export is not None])
+    if export is not None and not all(part.all_columns for part in parts if not part.has_list):
+        export = replace(export, is_whole=False)
+    is_without_list = export is not None and export.kind in ("unplaced", "unlisted")
     columns = declared
     for part in parts:
         columns = part.allowed(columns)
-    if declared and not columns:
+    if declared and not columns and not is_without_list:
         return None
     is_all = all(part.all_columns and len(part.columns) in (0, len(columns)) for part in parts)
     withheld, digits = "".join(part.withheld_keys for part in parts), 2 * KEY_BYTES
@@ -228,6 +235,7 @@ def _meet_of_output(parts: Sequence[PermittedOutput]) -> PermittedOutput | None:
         classed=distinct(keys for part in parts for keys in part.classed),
         ended={name: classes for part in parts for name, classes in part.ended.items()},
         copied=[name for output in parts for name in output.copied],
+        export=export,
         unbound=all(part.unbound for part in parts),
     )
 
@@ -271,8 +279,10 @@ def _narrowed(
     items = {i for i, place in places.items() if place in permitted}
     if not items:
         return claim
-    kept = set(permitted[places[min(items)]].columns)
-    columns = {i for i, name in enumerate(group.columns) if column_as_written(name) in kept}
+    output, names = permitted[places[min(items)]], list(map(column_as_written, group.columns))
+    # An export without a list stores no table, so no claim on its columns is used.
+    kept = set(names if output.has_list and not output.columns else output.allowed(names))
+    columns = {i for i, name in enumerate(names) if name in kept}
     allowed = Outcome(claim.mode, Extent(ranges_of(items), ranges_of(columns)), obligations[group.asset])
     met = meet(claim.outcome(), allowed, full_extent(len(group.items), len(group.columns)))
     return msgspec.structs.replace(claim, mode=met.mode, extent=met.extent, obligations=met.obligations)

@@ -84,7 +84,7 @@ def with_notes(
                 replace(form, sources=[*form.sources, *in_doubt]) if ALL_COLUMNS in form.sources else form
                 for form in forms
             ]
-        if output.keeps_rows and (output.columns is not None or not group.columns):
+        if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
             forms = _with_older_rows(core, governance, group, forms)
         notes = _notes(group.asset, forms, classed, own_copies)
         classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())

@@ -30,6 +30,7 @@ from comity.node.core.heads import generations_made, replaced, standing_heads
 from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.automation_credentials import realm_under
 from comity.node.facts.evidence import sources_named
+from comity.node.facts.exports import list_of
 from comity.node.facts.record_limits import require_bounds
 from comity.node.facts.stricter_rules import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
@@ -65,8 +66,9 @@ RUN_CHARS: Final = 255
 """Characters of a run's id that an intent and a start contain: as many as a short text holds."""
 
 
-_ClassKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
-"""The common facts of the items of a class: asset, columns, media type, reversibility, and outside effect."""
+_ClassKey: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool, bool]
+"""The common facts of the items of a class: asset, columns, media type, reversibility, outside effect, and whether
+the columns are an export's list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,6 +326,7 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
             output.media_type,
             output.reversible,
             output.external_effect,
+            list_of(core, asset, output.sign) is not None,
         )
         groups.setdefault(slot, []).extend(output.partition for output in alike)
     items = {slot: _items(core, slot[0], partitions, realm) for slot, partitions in groups.items()}
@@ -331,7 +334,7 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
         slots = _parents_first(sorted(groups), origins)
         classes: list[ItemClass] = []
         for slot in slots:
-            asset, columns, media_type, reversible, external_effect = slot
+            asset, columns, media_type, reversible, external_effect, listed = slot
             origin = origins.get(asset, all_inputs)
             group = ItemClass(
                 asset=asset,
@@ -343,6 +346,7 @@ def _classes(core: CoalitionCore, form: StepForm, realm: str) -> tuple[ItemClass
                 external_effect=external_effect,
                 crossings=crossings.get(asset, ()),
                 source=sources.get(asset),
+                listed=listed,
                 parents=tuple(i for i, other in enumerate(slots) if other[0] in origin.parents),
             )
             classes.append(group)
@@ -395,7 +399,13 @@ def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> l
 
 
 def _declared_columns(core: CoalitionCore, output: OutputForm) -> tuple[str, ...]:
-    """The columns that an output declares. If its definition declares none, signed policy may list them."""
+    """The columns that an output declares. If its definition declares none, signed policy may list them.
+
+    An export has those of its list, whichever it declares.
+    """
+    listed = list_of(core, asset_id(core, output.asset), output.sign)
+    if listed is not None:
+        return listed
     if output.columns is not None:
         return tuple(map(column_spelled, output.columns))
     governance = core.holdings.governance()

@@ -43,7 +43,7 @@ def test_the_oldest_engine_that_an_epoch_accepts_judges() -> None:
     assert engine_for([old], ENGINES) == engine_for([new, old], ENGINES) == (old, Edition.FIRST)
     assert engine_for([new], ENGINES) == engine_for([bytes(32), new], ENGINES) == (new, Edition.SECOND)
     assert engine_for([engine_id(), new], ENGINES) == (new, Edition.SECOND)
-    assert engine_for([bytes(32)], ENGINES) == (engine_id(), Edition.FIFTH)
+    assert engine_for([bytes(32)], ENGINES) == (engine_id(), NEWEST)
 
 
 @pytest.mark.parametrize("edition", Edition)

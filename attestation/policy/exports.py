@@ -1,0 +1,60 @@
+"""Applies an export's list of columns: an unlisted column is withheld, and so is a personal one that no line decides.
+
+These are invariants: they hold whichever Cedar rules a policy has.
+
+Spec: docs/spec/policy.md section 6.7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+
+from comity.protocol.bodies.execution import ColumnNote
+from comity.protocol.bodies.governance import Export
+from comity.protocol.deciding.column_classes import folded
+
+COLUMNS_LISTED: Final = "columns_listed"
+COLUMNS_UNLISTED: Final = "columns_unlisted"
+PERSONAL_KEPT: Final = "personal_kept"
+EXPORTS_KEPT_MAX: Final = 1_024
+"""Exports whose folded names are cached: as many as one policy has."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExportLines:
+    """The lines of an export, by the folded names of their columns."""
+
+    export: Export
+    columns: frozenset[str]
+    plain: frozenset[str]
+    personal: frozenset[str]
+    replaced: frozenset[str]
+
+    def lists(self, column: str) -> bool:
+        return self.export.any_column or folded(column) in self.columns
+
+    def replaces(self, column: str, classes: Collection[str], notes: Iterable[ColumnNote] = ()) -> bool:
+        """Whether a line replaces a column: by its name, by one of its classes, or as the copy of a replaced one."""
+        if folded(column) in self.replaced:
+            return True
+        if any(name in classes for name in self.export.replaced_classes):
+            return True
+        own_notes = (note for note in notes if note.copy_of and folded(note.name) == folded(column))
+        return any(folded(source) in self.replaced for note in own_notes for source in note.copy_of)
+
+    def exempts_from_search(self, column: str) -> bool:
+        """Whether a line says what a column holds. Its values then change nothing."""
+        return folded(column) in self.plain or folded(column) in self.personal
+
+    def decides(self, column: str, classes: Collection[str], notes: Iterable[ColumnNote] = ()) -> bool:
+        """Whether a line lets a column leave although it has a class."""
+        return self.exempts_from_search(column) or self.replaces(column, classes, notes)
+
+
+@lru_cache(maxsize=EXPORTS_KEPT_MAX)
+def lines_of(export: Export) -> ExportLines:
+    names = (export.columns, export.plain, export.personal, export.replaced)
+    return ExportLines(export, *(frozenset(map(folded, columns)) for columns in names))

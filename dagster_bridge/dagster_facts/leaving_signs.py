@@ -1,0 +1,66 @@
+"""Reads the signs that an asset leaves the organization from its group, its IO manager and its dbt model's folder."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.asset_facts import name_of
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.node.client.export_signs import sign_of_leaving
+from comity.steps.storage.exchange.partner_copies import published_by
+
+_DEFAULT_MANAGER: Final = "io_manager"
+_PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
+"""Settings of an IO manager that say where it writes."""
+
+
+def store_words(key: str, manager: object) -> list[str]:
+    """The key and the class of an IO manager, and the settings that say where it writes; empty for the default one."""
+    if key == _DEFAULT_MANAGER:
+        return []
+    fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
+    places = [str(getattr(manager, name, "")) for name in fields if _PLACES.search(name)]
+    return [key, type(manager).__name__, *places]
+
+
+def is_published(manager: object, path: str) -> bool:
+    """Whether one of Comity's IO managers copies an asset for partners."""
+    return published_by(getattr(manager, "publish", None) or (), path) is not None
+
+
+def dbt_folder(metadata: Mapping[str, Any]) -> str:
+    """The folder of a dbt model within its project; empty for another asset."""
+    manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
+    model: Any = manifest.get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
+    return "/".join(PurePosixPath(model.get("original_file_path") or "").parts[:-1])
+
+
+def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
+    """The signs of a step's outputs, by their names. The node looks at the names by itself."""
+    assets, graph, signs = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
+    if assets is None:
+        return signs
+    for key in keys:
+        node, manager_key = graph.get(key), assets.get_io_manager_key_for_asset_key(key)
+        manager = _configured(context, manager_key)
+        sign = sign_of_leaving(
+            "",
+            group=node.group_name or "",
+            folder=dbt_folder(node.metadata),
+            store=store_words(manager_key, manager),
+            published=is_published(manager, "/".join(key.path)),
+        )
+        signs |= {name_of(graph, key): sign} if sign else {}
+    return signs
+
+
+def _configured(context: StepExecutionContext, key: str) -> object:
+    """An IO manager as the definitions have it. Every op of a graph finds the same, whichever resources it has."""
+    definition: Any = context.job_def.resource_defs.get(key)
+    return getattr(definition, "configurable_resource", definition)

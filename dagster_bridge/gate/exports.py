@@ -1,0 +1,103 @@
+"""A Dagster step's exports: results that are sent unseen, warnings of own writes, and notes in dbt and audit mode."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import NoneType
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
+from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext, function_of
+from comity.dagster_bridge.dagster_facts.returned_values import origins_of
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
+from comity.dagster_bridge.gate.dbt_models import DbtModels
+from comity.dagster_bridge.gate.engine_outputs import is_in_engine
+from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.node.client import NodeClient, StepAnswer, StepForm
+from comity.steps.course.errors import WriteRefused, refusing
+from comity.steps.course.exports import in_audit_mode, observe, send_note
+from comity.steps.engines.exports import noting
+from comity.steps.engines.port import Engine
+from comity.steps.evidence.own_writes import own_writes
+from comity.steps.project_stores.enforceable import NO_ROWS, no_table
+
+
+def send_if_unseen(
+    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object
+) -> None:
+    """Let a closed export pass whose function has returned no table, if it has read only closed exports.
+
+    Raises:
+        WriteRefused: it has another input. The function has run by then.
+    """
+    under_permit = step.under_permit(context, key)
+    if under_permit is None or not under_permit.permitted.has_list:
+        return
+    if step.dbt is not None or is_in_engine(step, context, key, value):
+        return
+    kind = NoneType if value is NoValueSentinel else value.__class__
+    if issubclass(kind, NO_ROWS):
+        what = f"the function has run, and {name_in(context, key)} is not recorded"
+        with refusing(WriteRefused, what, step.answer):
+            step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
+
+
+def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext) -> None:
+    """Warn if the op of an export that returns a table also seems to write or upload data."""
+    for origin in origins_of(context) if step.dbt is None else ():
+        under_permit = step.under_permit(context, origin.key)
+        if under_permit is None or issubclass(origin.kind(), NO_ROWS):
+            continue
+        step.exports.warn_of_own_writes(
+            under_permit.permitted, partial(own_writes, function_of(context.op_def))
+        )
+
+
+def note_model(step: GovernedStep, name: str) -> None:
+    """Tell the node the columns that dbt's process has seen in the query of an export."""
+    built = step.dbt.built(name) if step.dbt is not None else None
+    if built is not None and built.returned is not None:
+        step.exports.note(built.returned)
+
+
+@dataclass(slots=True)
+class ObservedStep:
+    """A step in audit mode. It runs as before, and Comity only looks at its results."""
+
+    client: NodeClient
+    form: StepForm
+    answer: StepAnswer
+    _dbt: DbtModels | None = None
+
+    def look_at(self, name: str, value: object) -> None:
+        built = self._dbt.built(name) if self._dbt is not None and name in self._dbt.ids else None
+        if built is not None and built.returned is not None:
+            send_note(self.client, self.form, built.returned)
+        elif not isinstance(value, NO_ROWS):
+            observe(self.client, self.form, self.answer, name, lambda: value)
+
+    def noting(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
+        """As `engines.exports.noting`, for the query of an output."""
+        return noting(in_audit_mode(self.answer, name), partial(send_note, self.client, self.form))
+
+    def dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+        """The command that runs dbt. It notes the columns of exports, if it is the dbt of this Python anyway."""
+        keys = context.assets_def.keys if context.assets_def is not None else ()
+        exports = {
+            key: output for key in keys if (output := in_audit_mode(self.answer, name_in(context, key)))
+        }
+        ids = {name_in(context, key): metadata_in(context, key).get(DBT_ID) for key in exports}
+        if not command[1:] or not exports or None in ids.values():
+            return command
+        if Path(shutil.which(command[0]) or "").parent != Path(sys.executable).parent:
+            return command
+        self._dbt = DbtModels({name: str(model) for name, model in ids.items()})
+        self._dbt.observe(exports.values())
+        return self._dbt.governed_command(command, None)

@@ -1,0 +1,111 @@
+"""The forms about exports: the terms that a step applies, the columns that it notes, and the list for a review.
+
+They hold names and counts, and never a value of a table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from comity.node.client.column_forms import ColumnShape
+
+ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
+"""From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
+closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
+EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
+REVIEW: Final = "comity policy review"
+
+
+@dataclass(frozen=True, slots=True)
+class ExportTerms:
+    """The terms of a permitted output that leaves the organization."""
+
+    kind: ExportKind
+    personal: dict[str, str] = field(default_factory=dict[str, str])
+    """The listed columns that stop the step because they are personal, each with the asset that gave the class."""
+    unsearched: list[str] = field(default_factory=list[str])
+    """The columns whose values are not searched: those of `keep_personal` and `plain`."""
+    is_whole: bool = False
+    """Whether no rule withholds a listed column, or a class of the inputs."""
+    is_unseen: bool = False
+    """False in every answer. The step sets it for a result that it sends without Comity seeing it."""
+    withhold: list[str] = field(default_factory=list[str], compare=False)
+    """The columns that somebody has decided not to keep."""
+    noted: list[str] = field(default_factory=list[str], compare=False)
+    """The columns whose shape the node knows from enough rows."""
+    review: str = field(default=REVIEW, compare=False)
+    """The command that lists the columns in the coalition of these terms."""
+    harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
+    """Empty in every answer. The step reads these values from its project's policy."""
+
+    @property
+    def has_list(self) -> bool:
+        """Whether only the permit's columns may be written, in any letter case."""
+        return self.kind in ("unplaced", "unlisted", "listed")
+
+    @property
+    def is_searched(self) -> bool:
+        return self.kind in ("listed", "any")
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnedColumns:
+    """The columns that a step has returned for an output, before Comity took any out."""
+
+    asset: str
+    columns: list[str]
+    shapes: list[ColumnShape] = field(default_factory=list[ColumnShape])
+    """The shapes that the step has measured. The node keeps earlier ones for the other columns."""
+    inputs: list[str] = field(default_factory=list[str])
+    """The assets that it is made from."""
+    sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """By column: the columns of the inputs that its definition or its SQL names."""
+    personal: list[str] = field(default_factory=list[str])
+    """The kept columns for which the step has stopped, because they are personal."""
+    sign: str = ""
+    """Why the asset seems to leave the organization."""
+    own_writes: list[str] = field(default_factory=list[str])
+    """The calls by which its code seems to write or upload data itself, such as `to_csv in definitions.py:14`."""
+    is_unseen: bool = False
+    """Whether the step returned no table."""
+
+
+ColumnState: TypeAlias = Literal["kept", "kept_personal", "replaced", "withheld", "undecided"]
+
+
+@dataclass(frozen=True, slots=True)
+class ExportColumn:
+    """A column that an export has returned, or that its entry names, under the policy in force."""
+
+    name: str
+    state: ColumnState
+    """`undecided`: no line names it, or it is kept although it is personal."""
+    shape: ColumnShape | None = None
+    is_personal: bool = False
+    sources: list[str] = field(default_factory=list[str])
+    """The columns of inputs that it is made from, each as `asset.column` if the asset is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExportState:
+    """An own asset that leaves the organization or seems to, with its columns."""
+
+    asset: str
+    """The whole asset id."""
+    kind: ExportKind
+    columns: list[ExportColumn]
+    noted_at: int = 0
+    """When a step last noted its columns; 0 if none has."""
+    sign: str = ""
+    own_writes: list[str] = field(default_factory=list[str])
+    is_unseen: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Exports:
+    """The exports of this organization in one coalition."""
+
+    exports: list[ExportState]
+    unread: dict[str, list[str]]
+    """By whole id: assets that are no exports and that no governed step reads, with their personal columns."""

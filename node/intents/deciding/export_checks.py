@@ -1,0 +1,67 @@
+"""Looks at a step's outputs before it asks: warns of open exports, and stops one that seems to leave ungoverned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from comity.node.client.export_forms import ReturnedColumns
+from comity.node.client.forms import StepForm, TermForm
+from comity.node.client.problems import first_of
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
+from comity.node.intents.drafting.drafts import is_governed
+from comity.node.intents.work.column_notes import is_of_interest, note_returned
+
+
+def exports_among(core: CoalitionCore, form: StepForm) -> list[str]:
+    """The whole ids of the outputs that are exports or seem to be."""
+    signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
+    return sorted(asset for asset, sign in signs.items() if is_of_interest(core, asset, sign))
+
+
+def open_exports(core: CoalitionCore, form: StepForm) -> Iterator[str]:
+    """Warn of the outputs that are `outgoing`, and for which no coalition has `keep`."""
+    governing = [
+        (other, held) for other in core.coalitions.present() if (held := other.holdings.governance())
+    ]
+    by_command: dict[str, list[str]] = {}
+    for asset in sorted({asset_id(core, name) for name in {output.asset for output in form.outputs}}):
+        kinds = {other: kind for other, governance in governing if (kind := kind_in(governance, asset))}
+        if set(kinds.values()) == {"open"}:
+            by_command.setdefault(review_command(next(iter(kinds))), []).append(named_here(core, asset))
+    for command, assets in by_command.items():
+        subject = (
+            f"{assets[0]} is an open export" if len(assets) == 1 else f"{first_of(assets)} are open exports"
+        )
+        yield f"{subject}: any column leaves unless a rule knows it. To list the columns, run `{command}`"
+
+
+def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
+    """The causes for which a step must not run although no policy covers it, and a note of each for the review.
+
+    A governed step is stopped by its permit instead. Only the organization's own coalition, or its only one, stops.
+    """
+    present = core.coalitions.present()
+    closing = next(
+        (other for other in present if is_closed(other) and (other.is_alone or len(present) == 1)), None
+    )
+    if closing is None:
+        return []
+    signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
+    unmatched = {
+        asset: sign_for(asset, sign) for asset, sign in signs.items() if lacks_entry(core, asset, sign)
+    }
+    if not unmatched:
+        return []
+    if any(is_governed(other, form) for other in present):
+        return []
+    causes: list[TermForm] = []
+    for asset, sign in sorted(unmatched.items()):
+        note_returned(core, ReturnedColumns(asset, [], sign=sign))
+        message = (
+            f"{named_here(core, asset)} seems to leave the organization ({sign}), and no entry of the policy says"
+            f" whether it does. Run `{review_command(closing)}`"
+        )
+        causes.append(TermForm("export_unplaced", {"asset": asset}, message=message))
+    return causes

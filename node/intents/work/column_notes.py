@@ -1,0 +1,68 @@
+"""Keeps the columns that a step has returned for an export, for `comity policy review`. No record has them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from comity.node.client.export_forms import ReturnedColumns
+from comity.node.client.problems import Refused
+from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import asset_id
+from comity.node.facts.exports import kind_in, lacks_entry
+from comity.node.facts.returned_columns import note_of
+from comity.node.store.notes import Returned
+from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, NAME_BYTES_MAX
+from comity.protocol.writing.identifiers import AssetId, has_form
+
+INPUTS_NOTED_MAX: Final = 64
+"""Inputs among which a review looks for the sources of a column."""
+SOURCES_NOTED_MAX: Final = 16
+"""Sources that a note keeps for one column. A review shows only the first few."""
+OWN_WRITES_MAX: Final = 32
+"""Calls that one note names."""
+
+
+def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns:
+    """Replace the note of an asset that leaves or seems to. A column keeps its shape from the most rows.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    asset = asset_id(core, form.asset)
+    if not has_form(asset, AssetId):
+        raise Refused("form_invalid", f"asset: {form.asset!r:.80} is not the name of an asset", 422)
+    if not is_of_interest(core, asset, form.sign):
+        return ReturnedColumns(asset, [])
+    names = [name for name in form.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]
+    earlier = note_of(core, asset)
+    shapes = {shape.name: shape for shape in earlier.shapes} if earlier is not None else {}
+    for shape in form.shapes:
+        known = shapes.get(shape.name, shape)
+        shapes[shape.name] = shape if shape.rows >= known.rows or shape.contact else known
+    note = replace(
+        form,
+        asset=asset,
+        columns=names,
+        shapes=[shapes[name] for name in names if name in shapes],
+        inputs=[
+            asset_id(core, name) for name in form.inputs[:INPUTS_NOTED_MAX] if len(name) <= NAME_BYTES_MAX
+        ],
+        sources={name: form.sources[name][:SOURCES_NOTED_MAX] for name in names if name in form.sources},
+        personal=[name for name in names if name in set(form.personal)],
+        sign=form.sign[:NAME_BYTES_MAX],
+        own_writes=[call[:NAME_BYTES_MAX] for call in form.own_writes[:OWN_WRITES_MAX]],
+    )
+    row = Returned(core.identity.member, asset, core.clock.now(), msgspec.json.encode(note))
+    core.coalitions.first.store.save(row)
+    return ReturnedColumns(asset, names)
+
+
+def is_of_interest(core: CoalitionCore, asset: str, sign: str) -> bool:
+    """Whether an asset is an export in any coalition, or seems to be one."""
+    if lacks_entry(core, asset, sign):
+        return True
+    governances = (coalition.holdings.governance() for coalition in core.coalitions.present())
+    return any(kind_in(governance, asset) for governance in governances if governance is not None)

@@ -1,0 +1,160 @@
+"""Lists an organization's exports with the state of each column, for the review, the page and the doctor."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.inherited_classes import EVERY, labels_of
+from comity.attestation.policy.exports import ExportLines, lines_of
+from comity.node.client.export_forms import (
+    ColumnState,
+    ExportColumn,
+    ExportKind,
+    Exports,
+    ExportState,
+    ReturnedColumns,
+)
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.facts.assets import governance_in, named_here
+from comity.node.facts.exports import kind_in, lacks_entry, sign_for
+from comity.node.facts.returned_columns import all_notes
+from comity.node.facts.undeclared_columns import classes_of_version
+from comity.node.store.queries import assets_below
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.deciding.column_classes import PERSONAL, folded, keys_of
+from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.verified import VerifiedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class _Table:
+    """The newest version of an asset: its name for people, its columns by folded name, and the personal ones."""
+
+    name: str
+    columns: dict[str, str]
+    personal: set[str]
+
+
+def exports_of(core: CoalitionCore) -> Exports:
+    """The own assets that leave or seem to: those that a step has noted, and those with a version.
+
+    Raises:
+        Refused: `governance_missing`.
+    """
+    governance, notes = governance_in(core), all_notes(core)
+    written = _own_assets(core)
+    exports: list[ExportState] = []
+    for asset in sorted({*notes, *written}):
+        noted_at, note = notes.get(asset, (0, None))
+        kind = _kind_of(core, governance, asset, note.sign if note is not None else "")
+        if kind is None:
+            continue
+        note = note or _from_version(core, asset)
+        columns = list(_columns(core, governance, note, kind))
+        sign = sign_for(asset, note.sign)
+        exports.append(ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen))
+    others = written.difference(export.asset for export in exports)
+    return Exports(exports, dict(_unread(core, governance, sorted(others))))
+
+
+def _own_assets(core: CoalitionCore) -> set[str]:
+    return set(assets_below(core.store, core.identity.member, core.coalition))
+
+
+def _kind_of(core: CoalitionCore, governance: Governance, asset: str, sign: str) -> ExportKind | None:
+    """An asset without an entry belongs to the organization's own coalition, or to its only one."""
+    kind = kind_in(governance, asset)
+    if kind is not None:
+        return kind
+    is_own = core.is_alone or len(core.coalitions.present()) == 1 or governance.governs(asset)
+    return "unplaced" if is_own and lacks_entry(core, asset, sign) else None
+
+
+def _newest(core: CoalitionCore, asset: str) -> VerifiedRecord[Actuation] | None:
+    """The newest version of any partition."""
+    versions = core.holdings.get_all([head.actuation for head in standing_heads(core, asset)[-1:]], Actuation)
+    return next(iter(versions), None)
+
+
+def _from_version(core: CoalitionCore, asset: str) -> ReturnedColumns:
+    """The columns of an asset that no step has noted, from its newest record."""
+    version = _newest(core, asset)
+    if version is None:
+        return ReturnedColumns(asset, [])
+    inputs = sorted({read.body.asset for read in core.holdings.get_all(version.body.inputs, Actuation)})
+    return ReturnedColumns(asset, list(map(column_as_written, version.body.content.columns)), inputs=inputs)
+
+
+def _table(core: CoalitionCore, asset: str) -> _Table | None:
+    """An input as the first coalition has it that holds a version."""
+    for holder in (core, *core.coalitions.beside(core)):
+        if (version := _newest(holder, asset)) is None:
+            continue
+        classed = classes_of_version(holder, version)
+        keys = {key for label, of_label in classed.items() if label[0] == PERSONAL for key in of_label}
+        columns = {folded(name): column_as_written(name) for name in version.body.content.columns}
+        personal = {folded(name) for name in version.body.content.columns if keys & {EVERY, *keys_of(name)}}
+        return _Table(named_here(core, asset), columns, personal)
+    return None
+
+
+def _columns(
+    core: CoalitionCore, governance: Governance, note: ReturnedColumns, kind: ExportKind
+) -> Iterator[ExportColumn]:
+    inputs = [table for asset in note.inputs if (table := _table(core, asset)) is not None]
+    lines = [lines_of(export) for export in governance.exports_for(note.asset)]
+    shapes = {shape.name: shape for shape in note.shapes}
+    named = labels_of(governance, (), map(column_spelled, note.columns), note.asset)
+    for name in note.columns:
+        spelled = column_spelled(name)
+        origins = [folded(column_spelled(source)) for source in note.sources.get(name) or [name]]
+        sources = [(table, origin) for table in inputs for origin in origins if origin in table.columns]
+        is_personal = any(origin in table.personal for table, origin in sources)
+        is_personal |= any(label[0] == PERSONAL for label in named[spelled])
+        is_personal |= name in note.personal
+        state = _state(lines, spelled, is_personal=is_personal)
+        if kind == "any" and state == "undecided":
+            state = "withheld"
+        words = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
+        yield ExportColumn(name, state, shapes.get(name), is_personal, words)
+
+
+def _state(lines: Sequence[ExportLines], column: str, *, is_personal: bool) -> ColumnState:
+    if not lines:
+        return "undecided"
+    if not all(line.lists(column) for line in lines):
+        is_decided = any(folded(column) in map(folded, line.export.withheld) for line in lines)
+        return "withheld" if is_decided else "undecided"
+    classes = [PERSONAL] if is_personal else []
+    if any(line.replaces(column, classes) for line in lines):
+        return "replaced"
+    if all(folded(column) in line.personal for line in lines):
+        return "kept_personal"
+    is_stopped = is_personal and not all(line.decides(column, classes) for line in lines)
+    return "undecided" if is_stopped else "kept"
+
+
+def _unread(
+    core: CoalitionCore, governance: Governance, assets: Iterable[str]
+) -> Iterator[tuple[str, list[str]]]:
+    """The assets with personal columns that no step has read. Somebody outside of Comity may use them."""
+    read = _assets_read(core)
+    for asset in assets:
+        if asset in read or not governance.governs(asset):
+            continue
+        table = _table(core, asset)
+        if table is not None and table.personal:
+            yield asset, [name for key, name in table.columns.items() if key in table.personal]
+
+
+def _assets_read(core: CoalitionCore) -> set[str]:
+    """The inputs of the newest own versions and of the noted exports, in all coalitions."""
+    read = {asset for _, note in all_notes(core).values() for asset in note.inputs}
+    for coalition in core.coalitions.present():
+        versions = (version for asset in _own_assets(coalition) if (version := _newest(coalition, asset)))
+        inputs = {input_id for version in versions for input_id in version.body.inputs}
+        read.update(version.body.asset for version in coalition.holdings.get_all(inputs, Actuation))
+    return read

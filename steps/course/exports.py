@@ -1,0 +1,267 @@
+"""A step's part in its exports: notes their columns for the review, warns of own writes, and permits unseen results.
+
+`permits/export_locks.py` has the checks of an export's table.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import tomllib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from comity.node.client import NodeClient, NodeError, PermittedOutput, StepAnswer, StepForm, TermForm
+from comity.node.client.column_forms import ContactColumns
+from comity.node.client.export_forms import ExportTerms, ReturnedColumns
+from comity.protocol.deciding.column_classes import names_among
+from comity.protocol.deciding.value_obligations import columns_of
+from comity.protocol.errors import ComityError
+from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import asset_spelled, pattern_spelled
+from comity.protocol.writing.toml_values import quote
+from comity.steps.engines.exports import NoteColumns
+from comity.steps.engines.table import Query
+from comity.steps.node_access.node_place import project_policies
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.permits.export_locks import PERSONAL_KEPT, may_be_value, name_of, require_list
+from comity.steps.permits.obligations import NAMED_MAX
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.evidence.own_writes import OwnWrite
+
+EXPORT_UNSEEN: Final = "export_unseen"
+_UNSEEN: Final = ExportTerms("open", is_unseen=True)
+
+
+@dataclass(frozen=True, slots=True)
+class _LocalLines:
+    """The lines of an entry that are never published."""
+
+    harmless: list[str]
+    own_writes: list[str]
+
+
+class StepExports:
+    """The exports among the outputs of one step. `project` is the folder of its code, if that is known."""
+
+    def __init__(self, client: PatientClient, form: StepForm, project: Path | None) -> None:
+        self._client, self._form, self._project = client, form, project
+        self._lines: dict[str, _LocalLines] = {}
+        self._own_writes: dict[str, list[str]] = {}
+        self._notes: dict[str, ReturnedColumns] = {}
+        self._unseen: set[str] = set()
+
+    def adapted(self, output: PermittedOutput) -> PermittedOutput:
+        """An output with its harmless values. If its result is sent unseen, nothing is taken out of it."""
+        if output.export is None:
+            return output
+        if output.asset in self._unseen:
+            return replace(output, columns=[], all_columns=True, ended={}, classed=[], export=_UNSEEN)
+        if not output.export.is_searched:
+            return output
+        return replace(output, export=replace(output.export, harmless=self._lines_of(output.asset).harmless))
+
+    # The lines in the project's policy
+
+    @cached_property
+    def _policies(self) -> list[dict[str, Any]]:
+        policies: list[dict[str, Any]] = []
+        for texts in project_policies(self._project) if self._project is not None else ():
+            # The node has said what is wrong with such a file.
+            with contextlib.suppress(KeyError, ValueError, RecursionError):
+                policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
+        return policies
+
+    def _lines_of(self, asset: str) -> _LocalLines:
+        if asset not in self._lines:
+            entries = [_entry_in(policy, asset) for policy in self._policies]
+            self._lines[asset] = _LocalLines(
+                [value for table in (*self._policies, *entries) for value in _texts_in(table, "harmless")],
+                [call for entry in entries for call in _texts_in(entry, "own_writes")],
+            )
+        return self._lines[asset]
+
+    # Steps that ship data themselves
+
+    def warn_of_own_writes(self, output: PermittedOutput, scan: Callable[[], Sequence[OwnWrite]]) -> None:
+        """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
+        if output.export is None or output.asset in self._own_writes:
+            return
+        accepted = self._lines_of(output.asset).own_writes
+        writes = [write for write in scan() if write.call not in accepted]
+        places = [f"{write.call} in {Path(write.path).name}:{write.line}" for write in writes]
+        self._own_writes[output.asset] = places
+        if writes:
+            calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(write.call for write in writes)))))
+            self._client.warn(
+                f"the code of {name_of(output)} seems to write or upload data itself: {', '.join(places[:NAMED_MAX])}."
+                " Comity restricts only the table that the step returns, so such a file keeps all columns. Move the"
+                f" call into a second asset that reads {name_of(output)}. If it sends none of these data, add"
+                f" `own_writes = [{calls}]` to the entry."
+            )
+
+    def require_sendable(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+        """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
+
+        Raises:
+            UnwritableError: the step has no input, or one that is no closed export. Or the permit asks for more.
+        """
+        export, name = output.export, name_of(output)
+        if export is None:
+            return
+        others = self._other_inputs(answer)
+        is_whole = export.is_whole and not output.obligations
+        if export.kind != "unplaced" and self._form.inputs and not others and is_whole:
+            return
+        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+        if export.kind == "unplaced":
+            require_list(output)
+        why = "its permit changes or withholds a part of the data"
+        if others:
+            why = f"it reads {', '.join(others[:NAMED_MAX])}"
+        elif not self._form.inputs:
+            why = "it has no input"
+        table = f"{name.rpartition('/')[2]}_table"
+        text = (
+            f"{name} leaves the organization, and {what}, so Comity cannot see what it sends. Such a step may read only"
+            f" closed exports, but {why}. Use two assets. The first, such as {table}, returns the table, and its entry"
+            f' has data_class = "outgoing" and `keep`. Then {name} takes {table} as its only input, and keeps its'
+            f' upload code. `{export.review}` lists the columns. If nothing leaves, make its entry "internal"'
+        )
+        raise unwritable(EXPORT_UNSEEN, text, asset=output.asset)
+
+    def send_unseen(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+        """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
+        self.require_sendable(output, answer, what)
+        self._unseen.add(output.asset)
+        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+
+    def _other_inputs(self, answer: StepAnswer) -> list[str]:
+        """The inputs that are no closed exports. A form names an own asset without its member."""
+        member = answer.outputs[0].asset.partition("/")[0]
+        names = {entry.asset for entry in self._form.inputs}
+        closed = {
+            *answer.closed_inputs,
+            *(asset.removeprefix(f"{member}/") for asset in answer.closed_inputs),
+        }
+        return sorted(name for name in names if asset_spelled(name) not in closed)
+
+    # Notes for the review
+
+    def note(self, returned: ReturnedColumns) -> None:
+        self._notes[returned.asset] = replace(returned, own_writes=self._own_writes.get(returned.asset, []))
+        send_note(self._client, self._form, self._notes[returned.asset])
+
+    def note_stop(self, causes: Iterable[TermForm]) -> None:
+        """Note the kept columns for which the step has stopped, so that the review asks about them."""
+        for cause in (cause for cause in causes if cause.code == PERSONAL_KEPT):
+            if returned := self._notes.get(str(cause.parameters.get("asset"))):
+                personal = names_among(returned.columns, columns_of(cause.parameters))
+                self.note(replace(returned, personal=personal))
+
+
+def note_table(
+    output: PermittedOutput, value: object, describe: Callable[[object], object], note: NoteColumns
+) -> object:
+    """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
+
+    Returns:
+        The value, or an equal one if it can be read only once.
+    """
+    if isinstance(value, Query):
+        return value
+    from comity.steps.tables.column_shapes import shapes_in
+    from comity.steps.tables.column_values import read_twice
+
+    table, names = value, list[str]()
+    # The check of the result says what is wrong with it.
+    with contextlib.suppress(ComityError):
+        names = _names_in(table := describe(value))
+    if not names:
+        return value
+    undecided = output.columns_to_describe(names)
+    if undecided:
+        readable, kept = read_twice(value)
+        table, value = table if readable is value else describe(readable), kept
+    note(ReturnedColumns(output.asset, names, shapes_in(table, undecided) if undecided else []))
+    return value
+
+
+def _names_in(table: object) -> list[str]:
+    """The columns of a table, of one that a store has shown, or of several."""
+    from comity.steps.tables.seen_tables import SeenTable, columns_in
+
+    if isinstance(table, SeenTable):
+        return list(table.names)
+    names = columns_in(table)
+    if names is None and isinstance(table, Mapping):
+        parts = cast("Mapping[object, object]", table).values()
+        names = list(dict.fromkeys(name for part in parts for name in _names_in(part)))
+    return names or []
+
+
+def in_audit_mode(answer: StepAnswer, name: str) -> PermittedOutput | None:
+    """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
+    for asset in answer.exports:
+        if asset.partition("/")[2] == asset_spelled(name):
+            return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
+    return None
+
+
+def observe(
+    client: NodeClient, form: StepForm, answer: StepAnswer, name: str, table: Callable[[], object]
+) -> None:
+    """Tell the node which columns of an output in audit mode look personal, and note those of an export.
+
+    Nothing here stops the step, and nothing is computed that could be read only once.
+    """
+    with contextlib.suppress(Exception):
+        from comity.steps.tables.column_shapes import shapes_in
+        from comity.steps.tables.contact_values import contact_columns
+        from comity.steps.tables.duckdb_types import is_relation
+
+        described = table()
+        if columns := contact_columns(described):
+            PatientClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(name), columns))
+        output = in_audit_mode(answer, name)
+        if output is not None and (names := _names_in(described)):
+            shapes = [] if is_relation(described) else shapes_in(described)
+            send_note(client, form, ReturnedColumns(output.asset, names, shapes))
+
+
+def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
+    """Tell the node the columns of an export, with their declared sources. No failure here stops a step."""
+    name = returned.asset.partition("/")[2]
+    outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
+    output = next(outputs, None)
+    if output is None:
+        return
+    inputs = sorted({entry.asset for entry in form.inputs})
+    note = replace(
+        returned,
+        columns=[column for column in returned.columns if not may_be_value(column)],
+        shapes=[shape for shape in returned.shapes if not may_be_value(shape.name)],
+        sign=output.sign,
+        inputs=inputs if output.reads is None else output.reads,
+        sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
+    )
+    with contextlib.suppress(NodeError):
+        PatientClient(client, 0.0).returned_columns(note)
+
+
+def _entry_in(policy: dict[str, Any], asset: str) -> dict[str, Any]:
+    """The first entry of a policy file that matches an asset. A malformed file has none."""
+    with contextlib.suppress(TypeError, KeyError, AttributeError):
+        for entry in policy.get("assets", ()):
+            if pattern_matches(pattern_spelled(entry["pattern"]), asset):
+                return dict(entry)
+    return {}
+
+
+def _texts_in(table: dict[str, Any], key: str) -> list[str]:
+    values: list[object] = table[key] if isinstance(table.get(key), list) else []
+    return [value for value in values if isinstance(value, str)]

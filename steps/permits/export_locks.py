@@ -1,0 +1,168 @@
+"""Stops an export that has no list, a kept column that is personal, or kept text with addresses or numbers.
+
+Every store and engine words these errors here. They name columns and counts, and never a value.
+Importing this module imports no table library.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from comity.node.client import PermittedOutput
+from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
+from comity.protocol.deciding.column_classes import names_among
+from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
+from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.toml_values import quote
+from comity.steps.permits.column_names import changes_of_columns
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
+
+Findings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
+"""By column: the number of distinct values of each kind."""
+EXPORT_UNPLACED: Final = "export_unplaced"
+EXPORT_UNLISTED: Final = "export_unlisted"
+PERSONAL_KEPT: Final = "personal_kept"
+COLUMNS_NAMED_MAX: Final = 60
+"""Most columns that one of these errors names: those of a usual table. The review shows all."""
+
+
+def name_of(permitted: PermittedOutput) -> str:
+    return assets_as_written(permitted.asset.partition("/")[2])
+
+
+def may_be_value(name: str) -> bool:
+    """Whether the name of a column may be an address, as in a pivot table. No message or note has such a name."""
+    return "." in name.partition("@")[2]
+
+
+def columns_in_words(names: Sequence[str]) -> str:
+    shown = [name if name.isprintable() else repr(name) for name in names if not may_be_value(name)]
+    more = len(names) - len(shown[:COLUMNS_NAMED_MAX])
+    return ", ".join([*shown[:COLUMNS_NAMED_MAX], *([f"{more} more"] if more else [])])
+
+
+def undecided_among(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
+    """The columns that were withheld only because nobody has listed them."""
+    export = permitted.export
+    if export is None or not export.has_list:
+        return []
+    decided = set(names_among(withheld, export.withhold))
+    return [name for name in withheld if name not in decided]
+
+
+def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
+    """Raise `UnwritableError` if an export stores nothing until somebody has listed its columns."""
+    export = permitted.export
+    if export is None:
+        return
+    has = f". It has the columns {columns_in_words(names)}" if names else ""
+    if export.kind == "unplaced":
+        text = f"it seems to leave the organization, and no entry of the policy says whether it does{has}"
+        cure = 'or give it an entry with data_class = "internal" or "outgoing"'
+        raise unwritable(EXPORT_UNPLACED, f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+    if export.kind == "unlisted":
+        text = f"it is a closed export, and nobody has listed the columns that may leave{has}"
+        cure = "or add `keep = [...]` to its entry and publish the policy"
+        raise unwritable(EXPORT_UNLISTED, f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+
+
+def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` as `require_list`, or if a table has a kept column that is personal."""
+    require_list(permitted, names)
+    _require_no_values_as_names(names, permitted)
+    origins = permitted.export.personal if permitted.export is not None else {}
+    reasons: dict[str, str] = {}
+    for listed, origin in origins.items():
+        why = (
+            f"has the class personal from {assets_as_written(origin)}" if origin else "has the class personal"
+        )
+        reasons |= dict.fromkeys(names_among(names, [listed]), why)
+    if reasons:
+        raise personal_kept(reasons, permitted)
+
+
+def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: str = "") -> UnwritableError:
+    """The error that offers the three lines. `reasons` has a phrase for each column."""
+    names = list(reasons)[:COLUMNS_NAMED_MAX]
+    stated = "; ".join(f"the kept column `{name}` {reasons[name]}" for name in names)
+    listed = f"[{', '.join(map(quote, names))}]"
+    text = (
+        f"{stated}. Remove {'it' if len(names) == 1 else 'them'} from `keep`, or add one line to the entry of"
+        f" {name_of(permitted)}: `mask = {listed}` for another form (or `pseudonymize`, `generalize`),"
+        f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
+        f" personal.{more} Then run `comity policy publish`"
+    )
+    return unwritable(PERSONAL_KEPT, text, asset=permitted.asset, **next(for_columns({}, names), {}))
+
+
+def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
+    """The columns of an export whose values are searched. A mask or a pseudonym leaves nothing to find."""
+    export = permitted.export
+    if export is None or not export.is_searched:
+        return []
+    allowed = permitted.allowed(names)
+    changes = changes_of_columns(allowed, permitted)
+    skipped = {change.column for change in changes if change.code not in (COARSER, *CONDITIONS)}
+    skipped.update(names_among(allowed, export.unsearched))
+    return [name for name in allowed if name not in skipped]
+
+
+def harmless_in(permitted: PermittedOutput) -> list[str]:
+    return permitted.export.harmless if permitted.export is not None else []
+
+
+def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if the search has found a value. That makes its column personal."""
+    if not findings:
+        return
+
+    def counted(kind: str, count: int) -> str:
+        if count == 1:
+            return f"1 {kind.removesuffix('es' if kind.endswith('addresses') else 's')}"
+        return f"{'at least ' if count >= FINDINGS_MAX else ''}{count:,} {kind}"
+
+    reasons = {
+        name: f"has {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
+        for name, kinds in findings.items()
+    }
+    raise personal_kept(reasons, permitted, ' `harmless = ["VALUE"]` exempts single values.')
+
+
+def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if an export with `keep = ["*"]` has addresses or numbers as the names of columns."""
+    if permitted.export is None or permitted.export.kind != "any":
+        return
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.contact_values import ContactSearch
+
+    search = ContactSearch(harmless_in(permitted))
+    search.add(pa.array(permitted.allowed(names), pa.large_string()))
+    for kind in search.findings():
+        text = f"the names of its columns are {kind}, as in a table that was pivoted by them. Pivot by another column"
+        raise unwritable(PERSONAL_KEPT, text, asset=permitted.asset)
+
+
+class TableSearch:
+    """The search of some columns of an export, batch by batch."""
+
+    def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
+        from comity.steps.tables.contact_values import ContactSearch
+
+        self.names, self._permitted = columns_to_search(names, permitted), permitted
+        self._searches = {name: ContactSearch(harmless_in(permitted)) for name in self.names}
+
+    def add(self, table: Table) -> None:
+        for name in self.names:
+            # The parts of a store may differ in their columns.
+            if name in table.column_names:
+                self._searches[name].add(table.column(name))
+
+    def findings(self) -> Findings:
+        return {name: kinds for name in self.names if (kinds := self._searches[name].findings())}
+
+    def require_clean(self) -> None:
+        require_no_findings(self.findings(), self._permitted)
