@@ -42,6 +42,7 @@ nav:
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md
   - Write rules:
+      - Closed exports: exports.md
       - Masking and row filters: masking.md
       - Withdrawals: withdrawals.md
       - Policies: policies.md

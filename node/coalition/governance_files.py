@@ -27,6 +27,7 @@ from comity.node.coalition.policy_file_keys import (
     PolicyFile,
     PurposeEntry,
     RecognitionEntry,
+    ReleaseEntry,
     TaxonomyFile,
 )
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
@@ -239,16 +240,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
         weight_min=read.weight_min,
         observation_weight=read.observation_weight,
         sentences=dict(sorted((standard | lines.sentences | read.sentences).items())),
-        releases=tuple(
-            Release(
-                data_class=e.data_class,
-                recipients=tuple(sorted(set(e.recipients))),
-                approvals=tuple(sorted(set(e.approvals))),
-                each_version=e.each_version,
-                critical=("each_version",) if e.each_version else (),
-            )
-            for e in read.releases
-        ),
+        releases=tuple(map(_release, read.releases)),
         sealed=tuple(sorted(set(read.sealed))),
         recognises=_recognitions(document, path.parent, read.recognises, texts),
         tables=tables,
@@ -256,6 +248,16 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
     )
     lines.check(policy)
     return PolicySource(read.name, policy, rules_path, lines)
+
+
+def _release(entry: ReleaseEntry) -> Release:
+    return Release(
+        data_class=entry.data_class,
+        recipients=tuple(sorted(set(entry.recipients))),
+        approvals=tuple(sorted(set(entry.approvals))),
+        each_version=entry.each_version,
+        critical=("each_version",) if entry.each_version else (),
+    )
 
 
 def _newer_fields(

@@ -238,6 +238,10 @@ class TomlDocument:
                 return self._misfit((*key, name), part, part_form, wanted, problem)
         return self.error(key, problem.partition(" - at `")[0])
 
+    def header_lines(self) -> list[int]:
+        """The lines of all table headers."""
+        return [line for line, statement in _statements(self.text) if statement.lstrip().startswith("[")]
+
     def line_of(self, key: Key) -> int | None:
         """The line of a key, or of the table that it would be in. None if that is the top of the file."""
         whole, begun = _lines(self.text)
@@ -263,9 +267,13 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
         raise ConfigError(_syntax_problem(str(exc), decoded, source)) from exc
 
 
-def with_value(document: TomlDocument, key: str, value: str) -> str:
-    """The text of a document in which a key at its top has another value, given in TOML. All comments stay."""
-    line, lines = document.line_of((key,)), document.text.split("\n")
+def with_value(document: TomlDocument, key: str | Key, value: str) -> str:
+    """The text of a document in which a key has another value, given in TOML. All comments stay.
+
+    A key below the top has to be there already, in a line of its own.
+    """
+    place = (key,) if isinstance(key, str) else key
+    line, lines, key = document.line_of(place), document.text.split("\n"), str(place[-1])
     if line is None:
         return f"{key} = {value}\n{document.text}"
     above, rest, depth = lines[: line - 1], "\n".join(lines[line - 1 :]), 0
@@ -276,6 +284,33 @@ def with_value(document: TomlDocument, key: str, value: str) -> str:
             break
         above += [token[0]] if token[0][0] == "#" else []
     return "\n".join([*above, f"{key} = {value}{rest}"])
+
+
+def with_items(document: TomlDocument, key: Key, items: Sequence[str]) -> str:
+    """The text of a document in which an array or an inline table has further items, given in TOML.
+
+    An array gets a line for each, so that a diff shows each. Raises: ConfigError: the value is a table with a header.
+    """
+    lines, depth = document.text.split("\n"), 0
+    first = (document.line_of(key) or 1) - 1
+    above, rest = lines[:first], "\n".join(lines[first:])
+    if rest.lstrip().startswith("["):
+        raise document.error(key, "write this table in one line, so that items can be added")
+    code = rest
+    for token in _TOKEN.finditer(rest + "\n"):
+        depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+        if token[0][0] == "#":
+            code = code[: token.start()] + " " * len(token[0]) + code[token.end() :]
+        if token[0] in ("]", "}") and not depth:
+            end = len(code[: token.start()].rstrip())
+            head = rest[:end] + ("" if rest[end - 1] in "[{," else ",") + rest[end : token.start()].rstrip()
+            added = (
+                "".join(f"\n    {item}," for item in items) + "\n"
+                if token[0] == "]"
+                else f" {', '.join(items)} "
+            )
+            return "\n".join([*above, head + added + rest[token.start() :]])
+    raise document.error(key, "write this value in brackets, so that items can be added")
 
 
 def decode_text(data: bytes, source: str) -> str:

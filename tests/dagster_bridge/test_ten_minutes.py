@@ -20,7 +20,7 @@ CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127
 def edit_rules(page: str, folder: Path) -> None:
     """Make the change that the page has people make in an editor."""
     (entry,) = re.findall(r"^```toml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-1])
+    policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-2])
     assert proposed in policy.read_text()
     policy.write_text(policy.read_text().replace(proposed, entry))
 

@@ -1,4 +1,4 @@
-"""`comity policy template`, `lint` and `test`; the options of `publish`, and its draft in a file."""
+"""`comity policy template`, `lint` and `test`; the options of `publish` and `review`, and a draft in a file."""
 
 from __future__ import annotations
 
@@ -361,6 +361,32 @@ def publish(
     if policy:
         raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
     _write_draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
+
+
+@command(app, "review", "comity policy review", "comity policy review --check")
+def review(
+    at: SigningOptions,
+    policy: Annotated[
+        Path | None, option("FILE", "The policy file to edit instead of the project's.")
+    ] = None,
+    check: Annotated[
+        bool, flag("--check", "Only list, and end with status 1 if something is undecided.")
+    ] = False,
+    yes: Annotated[
+        bool, flag("--yes", "Accept all proposals, close the policy, and publish without asking.")
+    ] = False,
+) -> None:
+    """Decide which columns of each export may leave, write that into the policy, and publish it.
+
+    The command shows each undecided column with its sources, the shape of its values and a proposal. It asks once for
+    each export, and about assets that look like exports and have no entry. It knows an export's columns after a run,
+    also a stopped one or one in audit mode. With partners, it sends a proposal.
+    """
+    from comity.node.cli.rules.policy_review import review_project
+
+    if check and yes:
+        raise ConfigError("--check only lists, and cannot be combined with --yes")
+    review_project(at, policy, check=check, yes=yes)
 
 
 def _write_draft(

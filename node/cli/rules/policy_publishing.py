@@ -68,10 +68,10 @@ class AssetChange:
 def publish_project(
     at: SigningOptions, named: Sequence[Path], taxonomy_file: Path | None, *, yes: bool
 ) -> None:
-    at = _in_coalition(at)
+    at = in_coalition(at)
     hand = at.hand()
     held = hand.coalition()
-    files, doubts = (named, list[str]()) if named else _project_files(hand, held)
+    files, doubts = (named, list[str]()) if named else project_files(hand, held)
     if not (named or taxonomy_file or doubts) and files[0].with_name(TAXONOMY_FILE).exists():
         taxonomy_file = files[0].with_name(TAXONOMY_FILE)
     with work("checking the rules", as_json=at.as_json):
@@ -137,7 +137,7 @@ def _own_coalitions(hand: Hand) -> list[str]:
     ]
 
 
-def _in_coalition(at: SigningOptions) -> SigningOptions:
+def in_coalition(at: SigningOptions) -> SigningOptions:
     """The options, with the organization's own coalition unless another is named."""
     if at.coalition:
         return at
@@ -150,7 +150,7 @@ def _in_coalition(at: SigningOptions) -> SigningOptions:
     return replace(at, coalition=own[0])
 
 
-def _project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str]]:
+def project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str]]:
     """The project's policy for a coalition, and a doubt if partners would get the organization's own rules."""
     folder = Path(os.path.relpath(local_node_for(Path()).rules))
     # A partner may have chosen the coalition's name, so it is no part of a path.

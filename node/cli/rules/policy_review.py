@@ -1,0 +1,248 @@
+"""`comity policy review`: shows the exports' undecided columns and proposals, asks, edits the file, and publishes."""
+
+from __future__ import annotations
+
+import shlex
+import stat
+from collections import defaultdict
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from comity.node.cli.rules.policy_publishing import in_coalition, project_files, publish_project
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import SigningOptions
+from comity.node.cli.terminal.output import Console, show, table
+from comity.node.client.column_forms import ColumnShape
+from comity.node.client.export_forms import ExportColumn, Exports, ExportState
+from comity.node.client.problems import first_of
+from comity.node.coalition.column_proposals import proposal_for
+from comity.node.coalition.epoch_view import policies_of
+from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.policy_edits import PolicyText
+from comity.node.home.private_files import write_file
+from comity.protocol.deciding.column_classes import names_among
+from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.writing.spelling import assets_as_written
+
+OUTGOING: Final = "outgoing"
+UNDECIDED: Final = "undecided"
+_DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
+_DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
+"""The lines that decide on a column even if it is personal."""
+_QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
+
+
+@dataclass(slots=True)
+class _Column:
+    """An undecided column. `decision` is a line of the policy, or `undecided`."""
+
+    name: str
+    sources: list[str]
+    values: str
+    is_personal: bool
+    decision: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Review:
+    """An export with the columns that neither the rules in force nor the file decide on."""
+
+    export: ExportState
+    columns: list[_Column]
+    lacks_entry: bool
+    lacks_list: bool
+
+    @property
+    def name(self) -> str:
+        return assets_as_written(self.export.asset.partition("/")[2])
+
+    @property
+    def is_undecided(self) -> bool:
+        return bool(self.columns) or self.lacks_entry or self.lacks_list
+
+
+def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: bool) -> None:
+    at = in_coalition(at)
+    hand = at.hand()
+    held = hand.coalition()
+    (path, *_), doubts = ([named], list[str]()) if named else project_files(hand, held)
+    if doubts:
+        raise ConfigError(doubts[0])
+    source, exports = read_policy(path), hand.reader().exports()
+    policy = PolicyText(source.lines.document)
+    reviews = [_review_of(export, policy) for export in exports.exports]
+    if check or not (yes or at.can_ask):
+        _list(at, reviews, exports, check=check)
+        return
+    out = Console()
+    for review in reviews:
+        _decide(None if at.as_json else out, review, policy, yes=yes)
+    closing = "Close the policy, so that an export without `keep` stores nothing?"
+    if not source.policy.closed and (yes or typer.confirm(closing, default=True)):
+        policy.close(OUTGOING)
+    if not at.as_json:
+        _say_rest(out, [_review_of(export, policy) for export in exports.exports], exports)
+    _write(path, policy.document.text, source.lines.document.text)
+    # The answers cover only the lines of this review. Other edits of the file get the usual question.
+    was_in_force = any(map(source.policy.is_same_as, policies_of(held, held.epochs[-1]).values()))
+    publish_project(at, [path], None, yes=yes or was_in_force)
+
+
+def _review_of(export: ExportState, policy: PolicyText) -> _Review:
+    entry = policy.entry_for(export.asset)
+    lacks_entry = export.kind == "unplaced" and "*" in entry.get("pattern", "/*").partition("/")[2]
+    stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] == "internal"
+    if stays or entry.get("keep") == ["*"]:
+        return _Review(export, [], lacks_entry=False, lacks_list=False)
+
+    def is_undecided(column: ExportColumn) -> bool:
+        lines = _DECIDING if column.is_personal else ("keep", *_DECIDING)
+        is_named = any(names_among([column.name], entry.get(line, ())) for line in lines)
+        return column.state == UNDECIDED and not is_named
+
+    # A proposal depends on the other columns of the table, too.
+    shapes = [column.shape or ColumnShape(column.name, "text", 0, 0) for column in export.columns]
+    proposals = proposal_for(
+        export.asset, shapes, [column.name for column in export.columns if column.is_personal]
+    )
+    columns = [
+        _Column(
+            column.name,
+            column.sources,
+            column.shape.in_words() if column.shape else "not seen",
+            column.is_personal,
+            proposals[column.name].decision,
+            proposals[column.name].reason,
+        )
+        for column in filter(is_undecided, export.columns)
+    ]
+    return _Review(export, columns, lacks_entry, "keep" not in entry and not export.is_unseen)
+
+
+def _list(at: SigningOptions, reviews: list[_Review], exports: Exports, *, check: bool) -> None:
+    undecided = [review for review in reviews if review.is_undecided]
+    rows = [
+        {
+            "asset": review.export.asset,
+            "lacks_entry": review.lacks_entry,
+            "lacks_list": review.lacks_list,
+            "columns": list(map(asdict, review.columns)),
+        }
+        for review in undecided
+    ]
+
+    def say(out: Console) -> None:
+        for review in undecided:
+            _say_review(out, review)
+        _say_rest(out, reviews, exports)
+        if undecided and not check:
+            out.print(
+                "Nothing was changed. Run the command at a terminal, or accept all proposals with --yes."
+            )
+
+    show({"undecided": rows, "unread": exports.unread}, at.as_json, say)
+    if undecided:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say_review(out: Console, review: _Review) -> None:
+    out.print("", review.name)
+    if review.lacks_entry:
+        out.print(f"It seems to leave the organization ({review.export.sign}), and has no entry of its own.")
+    rows = (
+        (column.name, first_of(column.sources) or "-", column.values, f"{column.decision}: {column.reason}")
+        for column in review.columns
+    )
+    unknown = (
+        "It returns no table." if review.export.is_unseen else "No run has shown its columns. Run it once."
+    )
+    table(out, ("COLUMN", "SOURCES", "VALUES", "PROPOSAL"), rows, unknown)
+
+
+def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
+    for review in (review for review in reviews if review.export.own_writes):
+        out.print(
+            f"{review.name} seems to write or upload data itself: {first_of(review.export.own_writes)}."
+        )
+    for asset, columns in exports.unread.items():
+        what = f"{assets_as_written(asset)} has personal columns ({first_of(columns)}), and no governed step reads it"
+        out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
+    undecided = [review.name for review in reviews if review.is_undecided]
+    if undecided:
+        out.print(f"Undecided: {first_of(undecided)}. Their undecided columns leave no closed export.")
+    else:
+        out.print("No export that has run has an undecided column.")
+
+
+def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bool) -> None:
+    if not review.is_undecided:
+        return
+    if out is not None:
+        _say_review(out, review)
+    if review.lacks_entry:
+        leaves = yes or typer.confirm(f"Does {review.name} leave the organization?", default=True)
+        policy.place(
+            review.export.asset,
+            next(iter(policy.document.values.get("closed", ())), OUTGOING) if leaves else "internal",
+        )
+        if not leaves:
+            return
+    if not review.export.columns:
+        return
+    if out is not None and not yes and not _is_accepted(out, review):
+        return
+    lines = defaultdict[str, list[str]](list)
+    for column in (column for column in review.columns if column.decision != UNDECIDED):
+        for line in ("keep", "plain") if column.decision == "plain" else (column.decision,):
+            lines[line].append(column.name)
+    policy.decide(review.export.asset, lines)
+
+
+def _is_accepted(out: Console, review: _Review) -> bool:
+    """Ask until the person accepts the decisions, or skips the export."""
+    while answer := str(typer.prompt(_QUESTION, default="", show_default=False)).strip():
+        if answer == "skip":
+            return False
+        if problem := _change(review, answer):
+            out.print(problem)
+        else:
+            _say_review(out, review)
+    return True
+
+
+def _change(review: _Review, answer: str) -> str:
+    """Apply an answer such as `keep ward days`. Returns what is wrong with it, if anything is."""
+    try:
+        decision, *words = shlex.split(answer)
+    except ValueError:
+        return "A quotation mark is not closed."
+    names, known = [word.removesuffix(",") for word in words], [column.name for column in review.columns]
+    if decision not in _DECISIONS or not names:
+        return 'Write a decision and its columns, as in: keep ward "Length of stay"'
+    if unknown := [name for name in names if not names_among([name], known)]:
+        return f"No undecided column is called {first_of(unknown)}."
+    chosen = [column for column in review.columns if names_among([column.name], names)]
+    personal = [column.name for column in chosen if column.is_personal]
+    if decision == "keep" and personal:
+        return f"The class personal would stop {first_of(personal)}. Choose mask, keep_personal or plain."
+    for column in chosen:
+        column.decision, column.reason = decision, "your choice"
+    return ""
+
+
+def _write(path: Path, text: str, before: str) -> None:
+    """Replace the file, with its own line ends. If the new text is no valid policy, the old one stays."""
+    if text == before:
+        return
+    path = path.resolve()
+    original, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
+    write_file(path, (text.replace("\n", "\r\n") if b"\r\n" in original else text).encode(), mode=mode)
+    try:
+        read_policy(path)
+    except ComityError:
+        write_file(path, original, mode=mode)
+        raise

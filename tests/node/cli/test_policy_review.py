@@ -1,0 +1,112 @@
+"""`comity policy review`: from a stopped or open export to lines in the policy, and the edits of that file."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pandas as pd
+import pytest
+import typer
+
+import comity
+from comity.node.cli.terminal.options import CommonOptions, SigningOptions
+from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.protocol.writing.toml_document import parse_toml
+from studies import NORTH, policy, studies
+from warehouse_clinic import step
+
+ROWS = range(60)
+PEOPLE = pd.DataFrame(
+    {
+        "email": [f"zorb{row}@mail.example" for row in ROWS],
+        "shownAs": [f"Zorb{row}" for row in ROWS],
+        "ward": ["north", "south"] * 30,
+        "days": [row % 7 for row in ROWS],
+    }
+)
+NAMES = '# Our own names\n[column_classes.outgoing]\npersonal = ["*email"]\n'
+
+
+def run(node, name):
+    with step(node, outputs=[name], store=node.home / "data") as block:
+        block.write(name, PEOPLE)
+    return list(block.versions[0].columns)
+
+
+@pytest.fixture
+def project():
+    """A node under an open policy, and the arguments of a review of its file."""
+    text = policy({"*/out/**": "outgoing", "*/**": "internal"}, more=NAMES)
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], text, PERSONAL_RULE)
+        file = here.site("home", text, PERSONAL_RULE) / "policy.toml"
+        yield north, file, ("policy", "review", "--policy", file)
+
+
+def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
+    north, file, review = project
+    assert run(north, "out/wards") == ["shownAs", "ward", "days"]
+    before = file.read_text()
+    (undecided,) = north.comity(*review, "--check", status=1)["undecided"]
+    assert [column["decision"] for column in undecided["columns"]] == ["withhold", "withhold", "keep", "keep"]
+    assert "zorb" not in north.says(*review, status=1).lower()
+    assert file.read_text() == before
+    north.says(*review, "--yes")
+    assert "# Our own names\n[column_classes]\n" in file.read_text()
+    assert run(north, "out/wards") == ["ward", "days"]
+    assert north.comity(*review, "--check")["undecided"] == []
+    with pytest.raises(comity.WriteRefused, match="no entry of the policy says whether it does"):
+        run(north, "to_partner")
+    north.says(*review, "--yes")
+    assert run(north, "to_partner") == ["ward", "days"]
+
+
+@pytest.mark.slow
+def test_a_person_changes_single_columns(project, monkeypatch):
+    north, _, review = project
+    run(north, "out/wards")
+    answers = iter(["keep email", "keep nothing", "mask email", "withhold DAYS", ""])
+    for options in (CommonOptions, SigningOptions):
+        monkeypatch.setattr(options, "can_ask", True)
+    monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
+    printed = north.says(*review)
+    assert "Choose mask, keep_personal or plain" in printed
+    assert "No undecided column is called nothing" in printed
+    assert run(north, "out/wards") == ["email", "ward"]
+    assert pd.read_parquet(north.home / "data/out/wards.parquet").email.isna().all()
+
+
+def test_a_new_entry_copies_the_wider_one_and_all_comments_stay():
+    text = """\
+# All exports
+[[assets]]
+pattern = "*/out/**"  # wide
+data_class = "outgoing"
+keep = [
+    "ward",  # for the map
+    "notes"  # last
+]
+mask = { email = "hidden" }
+[assets.generalize]
+born = "year"
+
+[sentences]
+"""
+    edited = PolicyText(parse_toml(text, 10_000, "policy.toml"))
+    edited.decide("a.example/out/x", {"keep": ['say "hi"'], "mask": ["phone"], "withhold": ["ssn"]})
+    own, wide = tomllib.loads(edited.document.text)["assets"]
+    assert wide == tomllib.loads(text)["assets"][0]
+    assert own == wide | {
+        "pattern": "*/out/x",
+        "keep": ["ward", "notes", 'say "hi"'],
+        "mask": {"email": "hidden", "phone": ""},
+        "withhold": ["ssn"],
+    }
+    assert text in edited.document.text
+    assert '"notes",  # last' in edited.document.text
+    edited.decide("a.example/out/x", {"withhold": ["Notes"]})
+    assert edited.entry_for("a.example/out/x")["keep"] == ["ward", 'say "hi"']
+    assert edited.document.text.count("# for the map") == 2
