@@ -18,7 +18,14 @@ from typing import Protocol, TypeAlias
 
 from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Outcome, indices_of, union
-from comity.protocol.deciding.column_classes import column_key, exempting_key, folded, keys_of, keys_withheld
+from comity.protocol.deciding.column_classes import (
+    PERSONAL,
+    column_key,
+    exempting_key,
+    folded,
+    keys_of,
+    keys_withheld,
+)
 
 
 class ReadableRecord(Protocol):
@@ -89,6 +96,12 @@ class PermittedClass:
         If the output declares none, the claim withholds columns by their keys. Its copies, and the inputs that are
         held, give the names.
         """
+        if self.group.listed:
+            # A table with a kept personal column gets no record, so nothing took such a column out.
+            personal = (entry for entry in self.claim.state.column_classes if entry.column_class == PERSONAL)
+            stopping = {key for entry in personal for key in entry.key_set()}
+            outside = columns_outside(self.claim.extent, self.group.columns)
+            return [name for name in outside if column_key(name) not in stopping]
         if not self.keys_withheld():
             return columns_outside(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.inputs()) if record is not None)

@@ -22,7 +22,7 @@ import cedarpy
 import msgspec
 
 from comity.attestation.policy.classed_obligations import with_columns
-from comity.attestation.policy.exports import COLUMNS_LISTED, COLUMNS_UNLISTED, PERSONAL_KEPT, lines_of
+from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
 from comity.protocol.bodies.execution import ColumnNote
@@ -539,7 +539,9 @@ class _Evaluation:
             return
         lines, columns = lines_of(export), dict(enumerate(self._request.columns))
         findings.lower(Mode.RESTRICT)
-        findings.causes.append(Cause(code=COLUMNS_LISTED if export.columns else COLUMNS_UNLISTED))
+        findings.causes.append(
+            Cause(code="columns_listed") if export.columns else Cause(code="columns_unlisted")
+        )
         findings.excluded.update(index for index, column in columns.items() if not lines.lists(column.name))
         personal = {
             index for index, column in columns.items() if PERSONAL in column.classes()
@@ -549,7 +551,7 @@ class _Evaluation:
                 [columns[index].name for index in sorted(personal)], CAUSE_COLUMNS_CHARS_MAX
             )
             findings.excluded.update(personal)
-            findings.causes.append(Cause(code=PERSONAL_KEPT, parameters={"columns": ",".join(names)}))
+            findings.causes.append(Cause(code="personal_kept", parameters={"columns": ",".join(names)}))
 
     def _oblige(self, rule: Rule, findings: _Findings) -> None:
         for obligation in rule.effects.obliges:

@@ -16,9 +16,6 @@ from comity.protocol.bodies.execution import ColumnNote
 from comity.protocol.bodies.governance import Export
 from comity.protocol.deciding.column_classes import folded
 
-COLUMNS_LISTED: Final = "columns_listed"
-COLUMNS_UNLISTED: Final = "columns_unlisted"
-PERSONAL_KEPT: Final = "personal_kept"
 EXPORTS_KEPT_MAX: Final = 1_024
 """Exports whose folded names are cached: as many as one policy has."""
 

@@ -155,6 +155,8 @@ class PermittedPart(TypedDict):
     """Whether every column may be written."""
     obligations: list[Term]
     """The conditions under which the output may be made."""
+    is_listed: NotRequired[bool]
+    """True if `columns` are an export's list. An empty list then allows no column."""
 
 
 class ConsideredWay(TypedDict):

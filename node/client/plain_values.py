@@ -40,4 +40,4 @@ def plain_output(output: PermittedOutput) -> PermittedPart:
     part = msgspec.to_builtins(output)
     del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
     del part["exempt"], part["export"]
-    return cast("PermittedPart", part)
+    return cast("PermittedPart", part | ({"is_listed": True} if output.has_list else {}))

@@ -26,14 +26,13 @@ from comity.steps.engines.exports import NoteColumns
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_place import project_policies
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.permits.export_locks import PERSONAL_KEPT, may_be_value, name_of, require_list
+from comity.steps.permits.export_locks import may_be_value, name_of, require_list
 from comity.steps.permits.obligations import NAMED_MAX
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.steps.evidence.own_writes import OwnWrite
 
-EXPORT_UNSEEN: Final = "export_unseen"
 _UNSEEN: Final = ExportTerms("open", is_unseen=True)
 
 
@@ -132,7 +131,7 @@ class StepExports:
             f' has data_class = "outgoing" and `keep`. Then {name} takes {table} as its only input, and keeps its'
             f' upload code. `{export.review}` lists the columns. If nothing leaves, make its entry "internal"'
         )
-        raise unwritable(EXPORT_UNSEEN, text, asset=output.asset)
+        raise unwritable("export_unseen", text, asset=output.asset)
 
     def send_unseen(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
         """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
@@ -158,7 +157,7 @@ class StepExports:
 
     def note_stop(self, causes: Iterable[TermForm]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""
-        for cause in (cause for cause in causes if cause.code == PERSONAL_KEPT):
+        for cause in (cause for cause in causes if cause.code == "personal_kept"):
             if returned := self._notes.get(str(cause.parameters.get("asset"))):
                 personal = names_among(returned.columns, columns_of(cause.parameters))
                 self.note(replace(returned, personal=personal))

@@ -82,23 +82,13 @@ def publish(
         UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
         EngineFailedError: the engine fails.
     """
-    # Steps without a query need nothing that follows SQL.
-    from comity.steps.engines.lost_classes import permit_for_query
-
     engine, permit = target.engine, permitted or _WHOLE
     rows = as_rows(engine, query.sql)
     failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
     with engine.shielded(failing), engine.transaction(writes=True):
         engine.lock(target.name)
         name = _replaceable_table(target, permit, parts)
-        with engine.shielded("the engine does not accept the query"):
-            # No row is read yet, so the engine may name a mistake in the statement.
-            engine.columns(rows)
-        if note is not None:
-            with engine.shielded(failing, hides=True):
-                note(engine, rows)
-        with engine.shielded("the engine does not accept the query"):
-            permit = permit_for_query(engine, rows, permit)
+        permit = _permit_for(engine, rows, permit, note, failing)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
@@ -139,6 +129,27 @@ def publish(
             }
     target.warn(*clear_statistics(target.sql, checked, permit), *search_warnings(engine, columns, permit))
     return PublishResult(contents, withheld_report(part.withheld, removed, permit))
+
+
+def _permit_for(
+    engine: Engine,
+    rows: str,
+    permit: PermittedOutput,
+    note: Callable[[Engine, str], None] | None,
+    failing: str,
+) -> PermittedOutput:
+    """Note the columns of a query, and follow the classes through its SQL. `failing` words an error of the engine."""
+    # Steps without a query need nothing that follows SQL.
+    from comity.steps.engines.lost_classes import permit_for_query
+
+    with engine.shielded("the engine does not accept the query"):
+        # No row is read yet, so the engine may name a mistake in the statement.
+        engine.columns(rows)
+    if note is not None:
+        with engine.shielded(failing, hides=True):
+            note(engine, rows)
+    with engine.shielded("the engine does not accept the query"):
+        return permit_for_query(engine, rows, permit)
 
 
 def _replaceable_table(

@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 Findings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
 """By column: the number of distinct values of each kind."""
-EXPORT_UNPLACED: Final = "export_unplaced"
-EXPORT_UNLISTED: Final = "export_unlisted"
-PERSONAL_KEPT: Final = "personal_kept"
 COLUMNS_NAMED_MAX: Final = 60
 """Most columns that one of these errors names: those of a usual table. The review shows all."""
 
@@ -63,11 +60,11 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
     if export.kind == "unplaced":
         text = f"it seems to leave the organization, and no entry of the policy says whether it does{has}"
         cure = 'or give it an entry with data_class = "internal" or "outgoing"'
-        raise unwritable(EXPORT_UNPLACED, f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+        raise unwritable("export_unplaced", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
     if export.kind == "unlisted":
         text = f"it is a closed export, and nobody has listed the columns that may leave{has}"
         cure = "or add `keep = [...]` to its entry and publish the policy"
-        raise unwritable(EXPORT_UNLISTED, f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+        raise unwritable("export_unlisted", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
 
 
 def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
@@ -96,7 +93,7 @@ def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: 
         f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
         f" personal.{more} Then run `comity policy publish`"
     )
-    return unwritable(PERSONAL_KEPT, text, asset=permitted.asset, **next(for_columns({}, names), {}))
+    return unwritable("personal_kept", text, asset=permitted.asset, **next(for_columns({}, names), {}))
 
 
 def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
@@ -143,7 +140,7 @@ def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput
     search.add(pa.array(permitted.allowed(names), pa.large_string()))
     for kind in search.findings():
         text = f"the names of its columns are {kind}, as in a table that was pivoted by them. Pivot by another column"
-        raise unwritable(PERSONAL_KEPT, text, asset=permitted.asset)
+        raise unwritable("personal_kept", text, asset=permitted.asset)
 
 
 class TableSearch:

@@ -17,6 +17,7 @@ from comity.node.client import ActuationForm, NodeError, NotFoundError, OutputFo
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.writing.identifiers import sha256
+from command_line import comity as command
 from dagster_runs import failure
 from studies import INSTITUTE, NORTH, backup, founding_in, policy, restore, studies
 from warehouse_clinic import materialize, running_clinic, step
@@ -140,6 +141,7 @@ def test_a_copy_in_the_export_itself_stops_the_step(node):
 
 def test_a_kept_personal_column_that_the_table_lacks_is_no_error(node):
     assert list(make(node, "renamed", "staged", lambda staged: staged[["id"]])) == ["id"]
+    assert node.version("renamed")["columns_withheld"] == []
 
 
 def test_an_export_of_only_personal_columns_is_refused_with_the_lines(node):
@@ -260,11 +262,15 @@ def shipping(node, source, sent, *, annotated=True, name="upload", **options):
 
 
 @pytest.mark.parametrize("annotated", [True, False])
-def test_a_step_may_ship_a_closed_export_unseen(node, annotated):
+def test_a_step_may_ship_a_closed_export_unseen(node, annotated, tmp_path):
     sent = []
     assert not shipping(node, "wards", sent, annotated=annotated)
     assert list(sent[0]) == ["id", "ward"]
     assert node.version("shipped/upload")["columns"] == []
+    assert "shipped/upload: no table" in node.says("why", "shipped/upload")
+    node.says("lineage", "export", "shipped/upload", "--out", tmp_path / "bundle")
+    verified = command("verify", tmp_path / "bundle", "--roots", node.home / "roots.toml").output
+    assert "Comity did not see what it sent" in verified
 
 
 @pytest.mark.parametrize("source", ["internal_table", "pivot"])

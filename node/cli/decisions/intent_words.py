@@ -158,6 +158,8 @@ def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld
         asked: the intent. If it is given, the withheld columns are named, too.
         beyond: the word before them.
     """
+    if not output["columns"] and output.get("is_listed"):
+        return "no table"
     if not output["columns"]:
         return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
     permitted = frozenset(output["columns"])

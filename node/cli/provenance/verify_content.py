@@ -18,6 +18,7 @@ from comity.protocol.writing.body_decoding import decoded
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.spelling import column_as_written
 
+_UNSEEN: Final = "Its step returned no table, so Comity did not see what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
@@ -45,8 +46,10 @@ class Contents:
         if header.governance is None:
             return {}
         is_of_file = content.bound_by is None and not content.salted and header.outcome == "promoted"
+        permitted = read_version(version.body, self._find)
+        is_unseen = permitted is not None and permitted.group.listed and not content.columns
         words = {
-            "seen": enforced(content, [])[1].get("seen", ""),
+            "seen": _UNSEEN if is_unseen else enforced(content, [])[1].get("seen", ""),
             "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
             "columns": ", ".join(map(column_as_written, content.columns)),
             "restrictions": "; ".join(self._restrictions(version.body, header.governance.restrictions)),

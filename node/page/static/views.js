@@ -156,7 +156,7 @@ function decision(made, said, i, open) {
         codeName(output.asset),
         output.partition ? [" partition ", codeName(output.partition)] : null,
         ": ",
-        output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : "all columns but those of a withheld class",
+        output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : output.is_listed ? "no table" : "all columns but those of a withheld class",
         output.obligations.map((obligation, j) => term(obligation, said.codes, ["obligation"], "on the condition", `o-${i}-${j}-${output.asset}`)),
       ),
     ),

@@ -171,7 +171,7 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     assert run("inst", "day", "time", decide=ungoverned).success
     result = run("time", "inst", "day", decide=restricted(["time"]))
     assert materialized(result)["plain/people"]["comity/columns_withheld"] == ["day", "inst"]
-    assert "plain/people is written without day, inst, because the permit" in capfd.readouterr().err
+    assert "plain/people returned is written without day, inst, because the permit" in capfd.readouterr().err
     assert kept() == [(None, None, 5), (None, None, 6)]
     assert node.actuations[-1].columns == ["time"]
     # The rows of a table stay if the new ones do not fit into it.
