@@ -92,9 +92,10 @@ async def submit(at: At, form: StepForm) -> Response:
         is_observed = is_step_in_audit_mode(at.core, form)
         is_strict = config.require_published_rules and not is_observed
         warnings, causes = at.project_rules.check(at.core, form, is_strict=is_strict)
-        if is_observed or form.follows:
+        if form.follows:
             return is_observed, warnings, causes
-        return False, [*warnings, *open_exports(at.core, form)], causes or stop_unmatched(at.core, form)
+        warnings += open_exports(at.core, form)
+        return is_observed, warnings, causes if is_observed or causes else stop_unmatched(at.core, form)
 
     is_observed, warnings, causes = await at.service.call(checked)
     form = replace(form, policies=[])

@@ -7,11 +7,10 @@ import logging
 import sys
 import time
 import uuid
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial, reduce
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
@@ -36,7 +35,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.course.withheld_messages import withheld_sentences
 from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
-from comity.steps.evidence.own_writes import OwnWrite, own_writes_in_block
+from comity.steps.evidence.own_writes import own_writes_in_block
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
@@ -159,7 +158,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         together=True,
     )
     form, code = with_source(_with_authority(form, credential, ticket, node), code, caller)
-    return _governed(form, code, node, wait_max_s, reading, writing, _scan_of(caller))
+    return _governed(form, code, node, wait_max_s, reading, writing)
 
 
 class Step:
@@ -430,9 +429,10 @@ def _governed(
     wait_max_s: float,
     inputs: Sequence[Place],
     outputs: Sequence[Place],
-    scan: Callable[[], Sequence[OwnWrite]],
 ) -> Generator[Step]:
-    """Take a block through the course of a step. `scan` finds the calls by which it writes data itself."""
+    """Take a block through the course of a step."""
+    # The frame with the `with` statement. The one in between is contextlib's.
+    scan = cache(partial(own_writes_in_block, sys._getframe(2)))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     course = _permitted_course(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
@@ -470,10 +470,6 @@ def _governed(
         raise
     finally:
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-
-
-def _scan_of(caller: FrameType) -> Callable[[], Sequence[OwnWrite]]:
-    return cache(partial(own_writes_in_block, caller))
 
 
 def _permitted_course(

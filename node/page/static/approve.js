@@ -100,7 +100,7 @@ function asked(shown, said) {
 
 const KNOWN = {
   body: "attempts_max classes code credential expires purpose requester run salt",
-  class: "asset column_notes columns crossings external_effect inputs items media_type parents reversible source",
+  class: "asset column_notes columns crossings external_effect inputs items listed media_type parents reversible source",
   item: "generation inputs partition previous",
   code: "authors digest location reviewers revision",
   run: "job orchestrator run step",
@@ -135,6 +135,7 @@ function output(group, said, all) {
       ]),
     ),
     el("p", {}, group.columns?.length ? ["columns ", group.columns.map((column, i) => [i ? ", " : "", codeName(column)])] : "no columns are declared"),
+    group.listed ? el("p", {}, "no other column is stored") : null,
     group.source ? el("p", {}, "code digest ", id(hex(group.source))) : null,
     list((group.column_notes ?? []).map(columnNote)),
     inputs.length || parents.length ? el("h3", {}, "From") : null,

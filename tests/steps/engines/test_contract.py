@@ -137,9 +137,9 @@ def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkey
     query, sent = warehouse.query("select * from {s}.people"), []
     with opened(warehouse.table("export"), "asset") as target:
         engine = target.engine
-        way = "batches" if hasattr(engine, "batches") else "run"
-        send = getattr(engine, way)
-        monkeypatch.setattr(engine, way, lambda sql: sent.append(sql) or send(sql))
+        for way in ("batches", "run"):
+            send = getattr(engine, way)
+            monkeypatch.setattr(engine, way, lambda sql, send=send: sent.append(sql) or send(sql))
         publish(target, query, OBLIGED, {"": {}})
         with pytest.raises(UnwritableError, match="no key"):
             publish(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
