@@ -67,7 +67,7 @@ def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             for entry in value["releases"] if record.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
-            optional = ("recognises", "sealed", "tables")
+            optional = ("closed", "column_classes", "recognises", "sealed", "tables")
             value = {key: part for key, part in value.items() if part or key not in optional}
             value |= {"published_by": record.header.member} if record.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
