@@ -85,6 +85,7 @@ class Verdict:
         at, run, step: when and by whom it was requested.
         generation: the version that the request asks for; 0 if there is no request.
         declared: the columns that the request declares.
+        is_listed: whether these are an export's list.
         columns: the columns that the record of the write names.
         is_checked: whether the step has written its table by itself, and Comity has only checked it.
         notes: further sentences.
@@ -101,6 +102,7 @@ class Verdict:
     reasons: tuple[str, ...] = ()
     effects: tuple[Effect, ...] = ()
     declared: tuple[str, ...] = ()
+    is_listed: bool = False
     columns: tuple[str, ...] = ()
     is_checked: bool = False
     notes: tuple[str, ...] = ()
@@ -344,6 +346,7 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         verdict,
         effects=effects,
         declared=tuple(declared_for(asked, output)),
+        is_listed=output.get("is_listed", False),
         columns=tuple(version["columns"] if version else ()),
         withheld=tuple(version["columns_withheld"] if version else ()),
         is_checked=version is not None and version.get("enforcement") == "checked",

@@ -62,6 +62,7 @@ _UNWRITTEN: Final = {
 _WRITTEN: Final = (State.WRITTEN, State.TAINTED, State.INVALIDATED)
 _UNSEEN: Final = "Comity has not seen the columns of this version."
 _CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
+_UNLISTED: Final = "the export's list does not have it"
 _IF_RENAMED: Final = (
     "If this column was renamed before it had its class, its values may remain under another name."
 )
@@ -167,14 +168,16 @@ def _column_line(verdict: Verdict, column: str) -> str:
     about = [effect for effect in verdict.effects if effect.column.casefold() == key]
     fate = next((effect.fate for effect in _strictest(about)), "")
     reasons = [reason for effect in about if effect.fate == fate for reason in effect.reasons]
-    is_declared = not verdict.declared or key in {other.casefold() for other in verdict.declared}
+    takes_any = not verdict.declared and not verdict.is_listed
+    is_declared = takes_any or key in {other.casefold() for other in verdict.declared}
+    undeclared = _UNLISTED if verdict.is_listed else "neither the definition nor a policy names it"
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     permit = f"The permit for {asset}"
     if not verdict.columns:
         if fate:
             answer = _because(f"{permit} {_FATES[fate]} the column {name}", reasons)
         elif not is_declared:
-            answer = f"{permit} has no column {name}: neither the definition nor a policy names it."
+            answer = f"{permit} has no column {name}: {undeclared}."
         elif verdict.declared:
             answer = f"{permit} allows the column {name}."
         else:
@@ -200,7 +203,7 @@ def _column_line(verdict: Verdict, column: str) -> str:
         if not verdict.declared and verdict.effects:
             cause = "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
         cause = "Comity saw the table without it" if verdict.is_checked else cause
-        cause = cause if is_declared else "neither the definition nor a policy names it"
+        cause = cause if is_declared else undeclared
         answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
     return " ".join(
         (answer, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))

@@ -56,6 +56,7 @@ def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
     north.says(*review, "--yes")
     assert "# Our own names\n[column_classes]\n" in file.read_text()
     assert run(north, "out/wards") == ["ward", "days"]
+    assert "the export's list does not have it" in north.says("why", "out/wards.shownAs")
     assert north.comity(*review, "--check")["undecided"] == []
     with pytest.raises(comity.WriteRefused, match="no entry of the policy says whether it does"):
         run(north, "to_partner")
