@@ -13,7 +13,6 @@ from comity.dagster_bridge.dagster_facts.asset_facts import name_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.node.client.export_signs import sign_of_leaving
-from comity.steps.storage.exchange.partner_copies import published_by
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -31,7 +30,12 @@ def store_words(key: str, manager: object) -> list[str]:
 
 def is_published(manager: object, path: str) -> bool:
     """Whether one of Comity's IO managers copies an asset for partners."""
-    return published_by(getattr(manager, "publish", None) or (), path) is not None
+    publish = getattr(manager, "publish", None)
+    if not publish:
+        return False
+    from comity.steps.storage.exchange.partner_copies import published_by
+
+    return published_by(publish, path) is not None
 
 
 def dbt_folder(metadata: Mapping[str, Any]) -> str:

@@ -53,6 +53,7 @@ from comity.node.facts.table_reads import undeclared_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
+from comity.node.intents.deciding.returned_notes import note_returned
 from comity.node.intents.drafting.shares import audit_mode_shares, is_step_in_audit_mode
 from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
@@ -64,7 +65,6 @@ from comity.node.intents.work import (
     verifications,
     withdrawal_periods,
 )
-from comity.node.intents.work.column_notes import note_returned
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.notify import lineage_outbox

@@ -98,8 +98,6 @@ class ColumnShape:
     """For times: the years between the earliest tenth and the latest tenth. Dates of birth span decades."""
     contact: str = ""
     """The `ContactKind` that the sample has, if any."""
-    sources: list[str] = field(default_factory=list[str])
-    """The columns from which it is made, if they are known."""
 
     def in_words(self) -> str:
         """Such as "text, nearly all distinct"."""

@@ -1,4 +1,4 @@
-"""Reads the note of the columns that a step last returned for an export. `intents/work/column_notes.py` writes it."""
+"""Reads the columns that a step last returned for an export. `intents/deciding/returned_notes.py` notes them."""
 
 from __future__ import annotations
 

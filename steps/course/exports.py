@@ -21,7 +21,6 @@ from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError
 from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.spelling import asset_spelled, pattern_spelled
-from comity.protocol.writing.toml_values import quote
 from comity.steps.engines.exports import NoteColumns
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_place import project_policies
@@ -95,6 +94,8 @@ class StepExports:
         places = [f"{write.call} in {Path(write.path).name}:{write.line}" for write in writes]
         self._own_writes[output.asset] = places
         if writes:
+            from comity.protocol.writing.toml_values import quote
+
             calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(write.call for write in writes)))))
             self._client.warn(
                 f"the code of {name_of(output)} seems to write or upload data itself: {', '.join(places[:NAMED_MAX])}."

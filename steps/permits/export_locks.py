@@ -14,7 +14,6 @@ from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
 from comity.protocol.writing.spelling import assets_as_written
-from comity.protocol.writing.toml_values import quote
 from comity.steps.permits.column_names import changes_of_columns
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -84,6 +83,8 @@ def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
 
 def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: str = "") -> UnwritableError:
     """The error that offers the three lines. `reasons` has a phrase for each column."""
+    from comity.protocol.writing.toml_values import quote
+
     names = list(reasons)[:COLUMNS_NAMED_MAX]
     stated = "; ".join(f"the kept column `{name}` {reasons[name]}" for name in names)
     listed = f"[{', '.join(map(quote, names))}]"
@@ -93,7 +94,8 @@ def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: 
         f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
         f" personal.{more} Then run `comity policy publish`"
     )
-    return unwritable("personal_kept", text, asset=permitted.asset, **next(for_columns({}, names), {}))
+    columns = next(for_columns({}, names), None) or {}
+    return unwritable("personal_kept", text, asset=permitted.asset, **columns)
 
 
 def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:

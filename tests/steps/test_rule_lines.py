@@ -250,10 +250,9 @@ def test_a_line_that_an_inherited_class_defeats_is_refused(north, has_version):
     north.says("policy", "publish", "comity/policy.toml")
     north.says("coalition", "join", "next.toml")
     assert exported(name) == USUAL
-    line = re.search(r"columns = {.*?}", refusal)[0]
-    line = line if has_version else line.replace("email", "Email")
-    others = ", ".join(f'"{column}" = "plain"' for column in USUAL)
-    publish(north, f"{MASK}\n" + line.replace('"OTHER" = "plain"', others), upstream, text)
+    line = re.search(r"keep = \[.*?]", refusal)[0]
+    others = ", ".join(f'"{column}"' for column in USUAL)
+    publish(north, f"{MASK}\n" + line.replace("...", others), upstream, text)
     make("patients", PEOPLE)
     assert exported(name) == USUAL | {"Email": ["hidden"] * 6}
 

@@ -10,8 +10,8 @@ from comity.node.client.problems import first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
+from comity.node.intents.deciding.returned_notes import is_of_interest, note_returned
 from comity.node.intents.drafting.drafts import is_governed
-from comity.node.intents.work.column_notes import is_of_interest, note_returned
 
 
 def exports_among(core: CoalitionCore, form: StepForm) -> list[str]:

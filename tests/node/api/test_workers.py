@@ -39,6 +39,7 @@ from comity.node.client import (
     worker_access,
 )
 from comity.node.client.column_forms import ContactColumns
+from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.forms import FailureForm, InputRead, RefusalForm
 from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.home.config import read_config
@@ -152,6 +153,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         ),
         "/v1/steps/{intent}/columns": lambda its: its.compared_columns(intent),
         "/v1/contact-columns": lambda its: its.contact_columns(ContactColumns("plain/b", {})),
+        "/v1/returned-columns": lambda its: its.returned_columns(ReturnedColumns("plain/b", [])),
         "/v1/failures": lambda its: its.failed(FailureForm(intent, "run-1")),
         "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
         "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),
