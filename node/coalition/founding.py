@@ -22,13 +22,14 @@ from comity.attestation.authority.epochs import (
     signers_missing,
 )
 from comity.attestation.authority.signing import ED25519, add_signature, key_id
-from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
+from comity.attestation.bundles.engine_ids import NEWEST, engine_id, vectors_digest
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.policy_editions import require_readable
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, MEMBERS_MAX, POLICIES_MAX
 from comity.protocol.writing.body_decoding import decode_body
@@ -57,6 +58,7 @@ def draft_genesis(
     publishers: Iterable[str] = (),
     quorum: int = 0,
     founded_from: bytes | None = None,
+    edition: Edition = NEWEST,
 ) -> CoalitionFile:
     """Draft a coalition: its genesis, signed by the author alone, with taxonomy and policies.
 
@@ -84,8 +86,8 @@ def draft_genesis(
         certificate="unanimous",
         members=tuple(entry.member() for entry in entries),
         suites=suites_of(entry.member() for entry in entries),
-        engines=(engine_id(),),
-        vectors=vectors_digest(),
+        engines=(engine_id(edition),),
+        vectors=vectors_digest(edition),
         taxonomy=digest_of(taxonomy),
         policies=digests_of(policies),
         publishers=tuple(sorted(set(publishers))),

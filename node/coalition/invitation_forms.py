@@ -21,6 +21,7 @@ from comity.node.home.home import Home
 from comity.node.home.private_files import read_file, write_file
 from comity.node.host.process_lock import LOCK_FILE, has_process
 from comity.protocol.bodies.governance import Member
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.writing.identifiers import MemberId
@@ -58,12 +59,16 @@ def _statement(card: str, context: bytes) -> bytes:
 
 
 class Request(msgspec.Struct, frozen=True):
-    """All that the newcomer has said so far. `signature` is that of its organization under the draft."""
+    """All that the newcomer has said so far. `signature` is that of its organization under the draft.
+
+    `edition` is the newest edition that the newcomer can judge by. Releases up to 0.4.0 do not state it.
+    """
 
     newcomer: Introduction
     signature: bytes = b""
     certificate: bytes = b""
     ended: Literal["", "declined", "joined"] = ""
+    edition: Annotated[int, msgspec.Meta(ge=Edition.FIFTH.value)] = Edition.FIFTH.value
 
 
 class Offer(msgspec.Struct, frozen=True):

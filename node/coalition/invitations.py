@@ -184,7 +184,7 @@ class Invitations:
             return Answer("withdrawn")
         known, is_open = noted.request, has_command and now < noted.until
         if known is None:
-            known = Request(request.newcomer) if is_open else None
+            known = Request(request.newcomer, edition=request.edition) if is_open else None
         elif known.ended or replace(parse_card(known.newcomer.card), addresses=card.addresses) != card:
             return Answer("used")
         elif known.signature and request.ended == "joined":

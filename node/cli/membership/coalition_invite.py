@@ -5,13 +5,22 @@ An invitation founds a coalition with partners, or admits a member, without a fi
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import JsonOption, SigningOptions, argument, number, option
-from comity.node.cli.terminal.output import Console, show_lines
-from comity.node.messages.escaping import word
+from comity.node.cli.terminal.options import (
+    ClosedOption,
+    JsonOption,
+    SigningOptions,
+    argument,
+    number,
+    option,
+    wants_closed,
+)
+from comity.node.cli.terminal.output import show_lines
 from comity.protocol.errors import ConfigError
 
 app = new_app()
@@ -39,8 +48,7 @@ AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "With --name: an asset that the coalition decides on. Its first rules drop columns with personal names."
-        " May be repeated.",
+        "With --name: an asset that the coalition decides on, as an export. May be repeated.",
     ),
 ]
 PurposeOption = Annotated[
@@ -83,7 +91,7 @@ FingerprintOption = Annotated[
 @command(
     app,
     "invite",
-    "comity coalition invite --name study --asset partner_export",
+    "comity coalition invite --name study --asset partner_export --closed",
     "comity coalition invite --name study --asset partner_export --member clinic.example --member registry.example",
     "comity coalition invite --name study --table visits.csv --person patient_id --member clinic.example",
     "comity coalition invite --name study --policy study.toml --taxonomy comity/taxonomy.toml",
@@ -104,6 +112,7 @@ def invite(
     table: TablesOption = None,
     person: PersonsOption = None,
     approval: ApprovalOption = "",
+    closed: ClosedOption = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
 
@@ -115,6 +124,9 @@ def invite(
 
     With --name and --member, up to 13 organizations found a coalition. When all have used their codes, everybody
     compares one fingerprint of all keys. If one of them declines or does not come, nothing is founded.
+
+    Closed rules for --asset need Comity 0.5 at all founders. Otherwise the command proposes open rules, or fails if you
+    gave --closed.
 
     With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
     With --member, the stages are invited, arrived, gathered, signed and joined.
@@ -137,10 +149,15 @@ def invite(
             "a new coalition needs rules. Either name the assets that it decides on, as in --asset partner_export"
             " --purpose research, or --table SAMPLE, or give --policy FILE"
         )
+    if closed is not None and not asset:
+        raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
     tables, guesses = proposed_tables(table or [], person or [], approval)
     founding = None
     if name:
-        founding = Founding.of(name, asset or [], purpose or "research", policy or [], taxonomy, tables)
+        rules = partial(Founding.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables)
+        founding = rules(is_closed=bool(closed))
+        if asset and closed is None and wants_closed(closed, as_json=at.as_json):
+            founding = replace(rules(is_closed=True), fallback=founding)
         founding.say_terms(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, founding, minutes, expect_key, automation)
@@ -151,10 +168,6 @@ def invite(
     else:
         expected = expected_fingerprint(at, fingerprint, expect_key)
         invite_founders(at, founding, member, minutes, expected, automation)
-    if founding is not None and (kept := founding.keep_files()) and not at.as_json:
-        Console().print(
-            f"To change its rules, edit {kept}, and run: comity policy publish --coalition {word(name)}"
-        )
 
 
 @command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from comity.attestation.bundles.engine_ids import engine_id
+from comity.attestation.bundles.engine_ids import NEWEST, engine_id
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import warn
+from comity.node.client.export_forms import REVIEW
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.coalition import founding as drafts
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
-from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files, write_missing
+from comity.node.coalition.initial_policy import RULES_FILE, TAXONOMY_FILE, shared_files, write_missing
 from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.shared_policy_file import is_folder_name
 from comity.node.coalition.table_terms import table_doubts, terms_in_words
+from comity.node.messages.escaping import word
 from comity.protocol.bodies.governance import Taxonomy
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import Code as Word
 from comity.protocol.writing.identifiers import ShortText, has_form
@@ -36,6 +39,9 @@ class Founding:
     policies: Sequence[PolicySource]
     files: dict[str, str]
     """The texts of the rules, if Comity has proposed them."""
+    fallback: Founding | None = None
+    """The open rules for founders that cannot judge these closed ones, if the inviter has not asked for either."""
+    edition: Edition = NEWEST
 
     @classmethod
     def of(
@@ -46,6 +52,8 @@ class Founding:
         policies: list[Path],
         taxonomy: Path | None,
         tables: str = "",
+        *,
+        is_closed: bool = False,
     ) -> Founding:
         """Read and check the rules, so that a mistake in them costs no code. `tables` is TOML for proposed rules.
 
@@ -57,7 +65,7 @@ class Founding:
         if not has_form(purpose, Word):
             raise ConfigError("--purpose: write lower-case letters, digits and underscores")
         patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
-        files = shared_files(patterns, purpose)
+        files = shared_files(patterns, purpose, is_closed=is_closed)
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables
@@ -87,17 +95,55 @@ class Founding:
             steps.tell(at, *guesses, absence_tolerated(members))
         warn(guesses if at.as_json else [], strict=False)
 
-    def keep_files(self) -> Path | None:
+    def for_newcomers(self, at: SigningOptions, editions: Mapping[str, int]) -> Founding:
+        """Rules that all newcomers can judge, by the newest edition of each. Says whether their exports are closed.
+
+        Raises:
+            ConfigError: a newcomer cannot judge the rules that the inviter has asked for.
+        """
+        edition = Edition(min(NEWEST, *editions.values()))
+        chosen = self
+        if edition < NEWEST:
+            older = ", ".join(member for member, newest in editions.items() if newest < NEWEST)
+            chosen = replace(self.fallback or self, edition=edition)
+            try:
+                require_readable(chosen.policies, [engine_id(edition)])
+            except ConfigError as exc:
+                raise ConfigError(
+                    f"nothing was founded, because the older Comity of {older} cannot judge closed exports. Invite"
+                    " again after an upgrade there; or use --open, or a policy without `closed`, `keep` and lists"
+                    " right below [column_classes]"
+                ) from exc
+            later = "After an upgrade there, run `comity coalition upgrade`"
+            warn([f"the older Comity of {older} cannot judge closed exports. {later}"], strict=False)
+        chosen._say_exports(at)  # noqa: SLF001  a copy
+        return chosen
+
+    def _say_exports(self, at: SigningOptions) -> None:
+        review = f"{REVIEW} --coalition {word(self.name)}"
+        closed = sorted({name for source in self.policies for name in source.policy.closed})
+        if closed:
+            steps.tell(
+                at,
+                f"Exports are closed: an asset of the class {' or '.join(closed)} stores only its listed columns.",
+                f"To list them, its writer runs it once, and then: {review}",
+            )
+        elif RULES_FILE in self.files:
+            steps.tell(
+                at, "Exports are open: they lose columns with personal names, and any other column leaves."
+            )
+
+    def keep_files(self, at: SigningOptions) -> None:
         """Write proposed rules into the current project, where `comity policy publish --coalition` reads them."""
         folder = Path(RULES_FOLDER, self.name)
-        if not (self.files and re.fullmatch(r"\w[\w .-]*", self.name)):
-            return None
+        if not (self.files and is_folder_name(self.name)):
+            return
         # An asker needs no project, and has no other copy of the terms to edit.
         has_place = folder.with_name(POLICY_FILE).is_file() or self.policies[0].policy.tables
         if folder.exists() or not has_place:
-            return None
+            return
         # The coalition is founded, whether the project can be written or not.
         with suppress(ConfigError):
             write_missing(folder, self.files)
-            return folder / POLICY_FILE
-        return None
+            publish = f"comity policy publish --coalition {word(self.name)}"
+            steps.tell(at, f"To change its rules, edit {folder / POLICY_FILE}, and run: {publish}")

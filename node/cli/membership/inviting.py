@@ -104,6 +104,8 @@ def run_invitation(
         card = request.newcomer.proven(opened.context)
         domains = ", ".join(card.namespaces)
         _say_arrived(at, card, f"{card.member} has used the code. It will write assets of {domains}.")
+        if founding is not None:
+            founding = founding.for_newcomers(at, {card.member: request.edition})
         steps.require_compared(at, own, card, expected, f"do you admit {card.member}")
         file, draft = _draft_and_sign(hand, author, own, [card], founding)
         _say_draft(at, hand, file, card.member)
@@ -115,6 +117,7 @@ def run_invitation(
             return
         joined = steps.join_with_file(hand, file)
     steps.finish(at, hand, joined, automation)
+    founding.keep_files(at)
 
 
 def invite_founders(
@@ -134,7 +137,8 @@ def invite_founders(
     with ExitStack() as stack:
         codes = {name: stack.enter_context(_open_code(hand, own, None, until, name)) for name in names}
         _say_codes(at, codes)
-        cards = _await_cards(at, codes, until)
+        cards, editions = _await_cards(at, codes, until)
+        founding = founding.for_newcomers(at, editions)
         members = tuple(card.entry().member() for card in (own, *cards.values()))
         _announce(codes, Founders(members))
         compared = steps.show_founders(at, members)
@@ -151,6 +155,7 @@ def invite_founders(
             _report_stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
         joined = steps.join_with_file(hand, file)
     steps.finish(at, hand, joined, automation)
+    founding.keep_files(at)
 
 
 def _require_newcomers(names: list[str], inviter: str) -> None:
@@ -176,9 +181,12 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
     steps.classes_for(hand.config().member, founding.taxonomy, automation)
 
 
-def _await_cards(at: SigningOptions, codes: dict[str, _OpenCode], until: int) -> dict[str, Card]:
-    """Wait for the card of each newcomer. Raise `Refused` if an organization has used another one's code."""
+def _await_cards(
+    at: SigningOptions, codes: dict[str, _OpenCode], until: int
+) -> tuple[dict[str, Card], dict[str, int]]:
+    """Wait for each newcomer's card and edition. Raise `Refused` if an organization has used another one's code."""
     cards: dict[str, Card] = {}
+    editions: dict[str, int] = {}
     for name, request in _replies(at, codes, until, ()):
         card = cards[name] = request.newcomer.proven(codes[name].context)
         if card.member != name:
@@ -187,8 +195,9 @@ def _await_cards(at: SigningOptions, codes: dict[str, _OpenCode], until: int) ->
                 f"{card.member} has used the code of {name}. Nothing was founded",
                 hint="somebody has copied the code. Invite again, and send the codes over another channel",
             )
+        editions[name] = request.edition
         _say_arrived(at, card, f"{name} has used its code.")
-    return dict(sorted(cards.items()))
+    return dict(sorted(cards.items())), editions
 
 
 def _announce(codes: dict[str, _OpenCode], founders: Founders) -> None:
@@ -353,7 +362,13 @@ def _draft_and_sign(
         file = draft_successor(hand.coalition(), author, now(), cards=cards)
     else:
         file = drafts.draft_genesis(
-            founding.name, [own, *cards], founding.taxonomy, founding.policies, author, now()
+            founding.name,
+            [own, *cards],
+            founding.taxonomy,
+            founding.policies,
+            author,
+            now(),
+            edition=founding.edition,
         )
     file = drafts.sign_draft(file, author, own, now())
     if file.draft is None:

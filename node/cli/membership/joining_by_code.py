@@ -14,7 +14,7 @@ import trio
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import key_id
-from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES, NEWEST
 from comity.attestation.bundles.roots import fingerprint
 from comity.gossip.guests import VisitError, guest_key
 from comity.gossip.transport import Fault
@@ -120,7 +120,7 @@ def _sign(
     own = steps.own_card(hand, author.signer.public, code.addresses)
     if own.transport_key == code.host_key:
         raise ConfigError("this node has made the code itself. Give it to the organization that you invite")
-    request = Request(Introduction.of(own, author.signer, context))
+    request = Request(Introduction.of(own, author.signer, context), edition=NEWEST)
     compared = None
     if code.founder:
         steps.tell(

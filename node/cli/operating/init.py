@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.first_rules import ClosedOption, DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
+    ClosedOption,
     CommonOptions,
     NewOrganizationKeyOption,
     PassphraseOption,

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.options import flag, option
+from comity.node.cli.terminal.options import option, wants_closed
 from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
@@ -26,21 +25,6 @@ DagsterOption = Annotated[
         "PATH", "The folder or the definitions file of a Dagster project to propose rules for.", "--dagster"
     ),
 ]
-ClosedOption = Annotated[
-    bool | None,
-    flag(
-        "--closed/--open",
-        "Propose rules under which only listed columns leave, or any column without a personal name. The default is"
-        " --closed at a terminal, and --open in a script.",
-    ),
-]
-
-
-def wants_closed(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
-    """Whether to propose a closed policy. A script that names neither has exports that must go on running."""
-    if closed is not None:
-        return closed
-    return not as_json and sys.stdin.isatty()
 
 
 def propose_rules(

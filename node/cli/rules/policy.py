@@ -11,11 +11,12 @@ import typer
 
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.first_rules import ClosedOption, DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import (
+    ClosedOption,
     CommonOptions,
     DraftTaxonomyOption,
     ForceOption,

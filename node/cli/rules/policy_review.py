@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import stat
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -15,14 +17,22 @@ from comity.node.cli.rules.policy_publishing import in_coalition, project_files,
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table
+from comity.node.client import NodeError
 from comity.node.client.column_forms import ColumnShape
-from comity.node.client.export_forms import ExportColumn, Exports, ExportState
+from comity.node.client.export_forms import REVIEW, ExportColumn, Exports, ExportState
+from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.client.problems import first_of
+from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.column_proposals import proposal_for
 from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.initial_policy import write_missing
+from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
 from comity.node.home.private_files import write_file
+from comity.node.messages.escaping import word
+from comity.node.signing.hand import Hand
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.writing.spelling import assets_as_written
@@ -32,6 +42,7 @@ UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
 """The lines that decide on a column even if it is personal."""
+_LINES_BY_STATE: Final = {"kept": "`plain`", "kept_personal": "`keep_personal`", "replaced": "a replacement"}
 _QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
 
 
@@ -69,12 +80,19 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     at = in_coalition(at)
     hand = at.hand()
     held = hand.coalition()
-    (path, *_), doubts = ([named], list[str]()) if named else project_files(hand, held)
-    if doubts:
-        raise ConfigError(doubts[0])
-    source, exports = read_policy(path), hand.reader().exports()
+    path = named or _policy_path(hand, held)
+    has_partners = len(held.in_force) > 1
+    updated = files_in_force(path, held) if has_partners and not named else {}
+    source, exports = read_policy(path, updated or None), hand.reader().exports()
     policy = PolicyText(source.lines.document)
-    reviews = [_review_of(export, policy) for export in exports.exports]
+    reviews, elsewhere = (
+        [_review_of(export, policy) for export in exports.exports],
+        _other_exports(hand, held),
+    )
+    for coalition, export in elsewhere:
+        # The decisions of one group of partners are no proposal for another.
+        if 1 in (len(coalition.in_force), len(held.in_force)):
+            _propose_as_decided(reviews, export, coalition.name)
     if check or not (yes or at.can_ask):
         _list(at, reviews, exports, check=check)
         return
@@ -86,10 +104,69 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
         policy.close(OUTGOING)
     if not at.as_json:
         _say_rest(out, [_review_of(export, policy) for export in exports.exports], exports)
-    _write(path, policy.document.text, source.lines.document.text)
+    if not path.exists():
+        write_missing(path.parent, {file.name: text for file, text in updated.items()})
+    _write(path, policy.document.text, "" if updated else source.lines.document.text)
+    if updated and not at.as_json:
+        out.print(f"{path} has the rules in force in {held.name}, and your decisions.")
     # The answers cover only the lines of this review. Other edits of the file get the usual question.
-    was_in_force = any(map(source.policy.is_same_as, policies_of(held, held.epochs[-1]).values()))
+    was_in_force = any(has_effect_of(source, other) for other in policies_of(held, held.epochs[-1]).values())
     publish_project(at, [path], None, yes=yes or was_in_force)
+    if not at.as_json:
+        _say_unlisted(out, elsewhere)
+
+
+def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
+    """The project's file for a coalition. That of a coalition with partners may be missing."""
+    rules = Path(os.path.relpath(local_node_for(Path()).rules))
+    may_be_missing = len(held.in_force) > 1 and is_folder_name(held.name)
+    if may_be_missing and not (rules / POLICY_FILE).is_file():
+        return rules / held.name / POLICY_FILE
+    (path, *_), doubts = project_files(hand, held)
+    if not doubts:
+        return path
+    if may_be_missing:
+        return rules / held.name / POLICY_FILE
+    raise ConfigError(doubts[0])
+
+
+def _other_exports(hand: Hand, held: CoalitionFile) -> list[tuple[CoalitionFile, ExportState]]:
+    """The exports in the node's other coalitions. A column leaves only if all coalitions let it."""
+    exports: list[tuple[CoalitionFile, ExportState]] = []
+    for other in (membership.file for membership in taken_part_in(hand.home)):
+        if other.coalition == held.coalition:
+            continue
+        with suppress(NodeError):
+            exports += ((other, export) for export in hand.within(other.coalition).reader().exports().exports)
+    return exports
+
+
+def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition: str) -> None:
+    """Propose what another coalition keeps or withholds. Only a person lets a personal column leave."""
+    states = {column.name: column.state for column in decided.columns} if decided.kind == "listed" else {}
+    same = (review for review in reviews if review.export.asset == decided.asset)
+    for column in (column for review in same for column in review.columns):
+        state = states.get(column.name, UNDECIDED)
+        if state == UNDECIDED:
+            continue
+        if state == "withheld":
+            column.decision, column.reason = "withhold", f"as in {coalition}"
+        elif state == "kept" and not column.is_personal:
+            column.decision, column.reason = "keep", f"as in {coalition}"
+        else:
+            column.decision, column.reason = (
+                "withhold",
+                f"but {coalition} has {_LINES_BY_STATE[state]} for it",
+            )
+
+
+def _say_unlisted(out: Console, elsewhere: list[tuple[CoalitionFile, ExportState]]) -> None:
+    unlisted = defaultdict[str, list[str]](list)
+    for coalition, export in elsewhere:
+        if export.kind == "unlisted" and not export.is_unseen:
+            unlisted[coalition.name].append(assets_as_written(export.asset.partition("/")[2]))
+    for name, assets in unlisted.items():
+        out.print(f"{name} has no list for {first_of(assets)} yet. Run: {REVIEW} --coalition {word(name)}")
 
 
 def _review_of(export: ExportState, policy: PolicyText) -> _Review:
@@ -220,7 +297,7 @@ def _change(review: _Review, answer: str) -> str:
         decision, *words = shlex.split(answer)
     except ValueError:
         return "A quotation mark is not closed."
-    names, known = [word.removesuffix(",") for word in words], [column.name for column in review.columns]
+    names, known = [typed.removesuffix(",") for typed in words], [column.name for column in review.columns]
     if decision not in _DECISIONS or not names:
         return 'Write a decision and its columns, as in: keep ward "Length of stay"'
     if unknown := [name for name in names if not names_among([name], known)]:

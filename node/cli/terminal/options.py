@@ -95,6 +95,14 @@ NodeDaysOption = Annotated[
     int, number(1, 3_650, "Days for which the certificate of this node is valid.", "--days")
 ]
 DraftFileOption = Annotated[Path, option("FILE", "The coalition file to write.", "--out")]
+ClosedOption = Annotated[
+    bool | None,
+    flag(
+        "--closed/--open",
+        "Propose rules under which only listed columns leave, or any column without a personal name. The default is"
+        " --closed at a terminal, and --open in a script.",
+    ),
+]
 IntentArgument = Annotated[str, argument("INTENT", "The id of the intent, or at least its first 6 digits.")]
 VersionArgument = Annotated[
     str,
@@ -224,3 +232,10 @@ def require_free(out: Path | None, *others: Path, force: bool) -> None:
             f"{out}: this file exists already, and nothing was written. To replace it, repeat the command with --force;"
             " or name another file with --out"
         )
+
+
+def wants_closed(closed: bool | None, *, as_json: bool) -> bool:  # noqa: FBT001  # the value of an option
+    """Whether to propose a closed policy. A script that names neither has exports that must go on running."""
+    if closed is not None:
+        return closed
+    return not as_json and sys.stdin.isatty()

@@ -7,6 +7,7 @@ import os
 import pty
 import re
 import select
+import shlex
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -18,9 +19,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pandas as pd
 import pytest
 import trio
 
+from comity import Files, WriteRefused, step
+from comity.attestation.bundles.engine_ids import NEWEST, engine_id
 from comity.gossip.guests import guest_key
 from comity.gossip.libp2p_guests import visit
 from comity.node.cli.membership import inviting
@@ -28,12 +32,14 @@ from comity.node.cli.membership.joining_by_code import _checked, _shown_fingerpr
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.coalition_file import parse_coalition
 from comity.node.coalition.epoch_view import policies_of
+from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.invitation_code import Code, format_code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
 from comity.node.coalition.invitation_forms import Answer, Founders, Introduction, Request, unpacked
 from comity.node.coalition.memberships import memberships
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.home.home import Home
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
@@ -189,6 +195,8 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
         assert "Issued the credential" in said
         assert all(key_of(home) in said.replace(" ", "") for home in (clinic, institute))
     assert "*/partner_export" in newcomer.output
+    assert "Exports are closed" in inviter.output
+    assert "only listed columns leave" in newcomer.output
     held = study_of(institute).file
     assert [each.pattern for each in policies_of(held, held.epochs[0])["main"].assets] == ["*/partner_export"]
     assert town.script(registry, clinic, "join", code).last(1)["error"]["code"] == "invitation_used"
@@ -290,6 +298,131 @@ def named(*homes: Home) -> list[str]:
 
 def fingerprint_of(*homes: Home) -> str:
     return comity("coalition", "fingerprint", *(home.card for home in homes)).output.strip()
+
+
+@pytest.mark.slow
+def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_it(town: Town) -> None:
+    clinic, institute = town.member("clinic", has_port=True), town.member("institute")
+    town.start(clinic)
+    expecting = ("--expect-key", key_of(institute))
+
+    def offered(edition: int, *options: str, terminal: bool = False) -> tuple[Any, ...]:
+        inviter = town.run(clinic, "coalition", *STUDY, *expecting, *options, terminal=terminal)
+        code = parse_code(inviter.code())
+        request: dict[str, Any] = {"newcomer": introduced(code, institute).newcomer}
+        # Release 0.4.0 states no edition.
+        request |= {"edition": edition} if edition > Edition.FIFTH else {}
+        offer = ask(code, msgspec.msgpack.encode(request), "offered").offer
+        assert offer is not None
+        file = parse_coalition(offer.file)
+        assert file.draft is not None
+        assert epoch_of(file.draft).engines == (engine_id(Edition(min(edition, NEWEST))),)
+        told = re.findall(r"Exports are (\w+)", inviter.until("now gets"))
+        inviter.process.kill()
+        return *policies_of(file, file.draft)["main"].closed, *told
+
+    assert offered(NEWEST) == offered(NEWEST, "--open", terminal=True) == ("open",)
+    assert offered(NEWEST + 1, "--closed") == ("outgoing", "closed")
+    assert offered(Edition.FIFTH, terminal=True) == ("open",)
+    inviter = town.run(clinic, "coalition", *STUDY, *expecting, "--closed")
+    code = parse_code(inviter.code())
+    ask(code, introduced(code, institute))
+    assert "institute.example cannot judge closed exports" in inviter.end(2)
+    assert "--asset" in town.run(clinic, "coalition", "invite", "--closed").end(2)
+
+
+PATIENTS = pd.DataFrame(
+    {
+        "email": [f"zorb{row}@mail.example" for row in range(60)],
+        "sample": [f"S{row}" for row in range(60)],
+        "ward": ["north", "south"] * 30,
+        "days": [row % 7 for row in range(60)],
+    }
+)
+
+
+@dataclass
+class Project:
+    """An organization's folder, with its node and a script."""
+
+    home: Home
+    monkeypatch: pytest.MonkeyPatch
+
+    @property
+    def folder(self) -> Path:
+        return self.home.path.with_suffix(".project")
+
+    def types(self, line: str, status: int = 0) -> str:
+        self.monkeypatch.chdir(self.folder)
+        typed = comity(*shlex.split(line)[1:], "--home", self.home.path, status=status)
+        return typed.output + typed.errors
+
+    def step(self, output: str, *inputs: str) -> Any:
+        self.monkeypatch.chdir(self.folder)
+        store = Files("data", exchange="../shared", publish=["*"] * (not inputs))
+        return step(inputs=inputs, outputs=[output], store=store, home=self.home.path)
+
+    def export(self, asset: str) -> None:
+        with self.step(asset) as block:
+            block.write(asset, PATIENTS)
+
+    def review_as_told(self, asset: str) -> str:
+        with pytest.raises(WriteRefused, match="nobody has listed") as refusal:
+            self.export(asset)
+        return self.types(re.findall("`(comity policy review.*?)`", str(refusal.value))[0] + " --yes")
+
+    def sign_as_told(self, review: str, proposer: Project) -> None:
+        (find,) = re.findall("They find it with: (.*)", review)
+        epochs = len(study_of(self.home).file.epochs)
+        wait_for(lambda: "To sign it" in self.types(find))
+        (sign,) = re.findall("To sign it: +(.*)", self.types(find))
+        wait_for(Path(shlex.split(sign)[3]).exists)
+        self.types(sign)
+        wait_for(lambda: all(len(study_of(side.home).file.epochs) > epochs for side in (self, proposer)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", ["--closed", "--open", ""])
+def test_both_founders_list_their_exports_as_the_messages_say(
+    town: Town, own: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clinic, institute = (Project(Home(town.place / name), monkeypatch) for name in ("clinic", "institute"))
+    for side in (clinic, institute):
+        side.folder.mkdir()
+        member, address = f"{side.home.path.name}.example", f"127.0.0.1:{free_ports(1)[0]}"
+        if side is clinic and not own:
+            comity("node", "init", side.home.path, "--member", member, "--purpose", "research")
+        else:
+            side.types(f"comity init {member} --address {address} {own or '--open'}")
+    town.start(institute.home)
+    options = ("--automation", "data-steward")
+    inviter = town.script(institute.home, clinic.home, *STUDY, "--asset", "exports/**", "--closed", *options)
+    town.script(clinic.home, institute.home, "join", inviter.code(), *options).end()
+    inviter.end()
+    town.start(clinic.home)
+    wait_for(lambda: sees(clinic.home, institute.home) and sees(institute.home, clinic.home))
+
+    kept = ["ward", "days"]
+    if own == "--closed":
+        kept, file = ["sample", "days"], clinic.folder / "comity/policy.toml"
+        entry = '[[assets]]\npattern = "*/partner_export"\ndata_class = "outgoing"\n'
+        entry += f'keep = {kept}\nwithhold = ["ward"]\n'
+        file.write_text(file.read_text().replace("[[assets]]\n", f"{entry}[[assets]]\n", 1))
+        clinic.types("comity policy publish --yes")
+    # The newcomer has no file of the study's policy.
+    institute.sign_as_told(clinic.review_as_told("partner_export"), clinic)
+    # The inviter's file lacks the clinic's list.
+    review = institute.review_as_told("exports/visits")
+    assert ("institute.example has no list for exports/visits yet" in review) == (own == "--closed")
+    clinic.sign_as_told(review, institute)
+    assert "in force already" in clinic.types("comity policy review --coalition study --yes")
+    assert "in force already" in clinic.types("comity policy publish --coalition study")
+    clinic.export("partner_export")
+    institute.types("comity policy review --yes")
+    with institute.step("exports/visits", "clinic.example/partner_export") as block:
+        copy = block.read("clinic.example/partner_export")
+        block.write("exports/visits", copy)
+    assert list(copy) == kept
 
 
 def codes_of(inviter: Running) -> list[str]:

@@ -1,0 +1,111 @@
+"""Makes or updates a member's file of a shared policy, from the lists of columns that are in force.
+
+Members exchange compiled policies and no files. So a newcomer has no file, and each member's file gets out of date when
+a partner lists columns. Only the rules of an invitation and the lines of a review can be written again.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.epoch_view import policies_of
+from comity.node.coalition.governance_files import PolicySource, read_policy
+from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files
+from comity.node.coalition.policy_edits import PolicyText
+from comity.protocol.bodies.governance import AssetRule, Export, Policy
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import assets_as_written, column_as_written
+
+
+def is_folder_name(coalition: str) -> bool:
+    """Whether a coalition's name can be that of a folder. A partner may have chosen it."""
+    return re.fullmatch(r"\w[\w .-]*", coalition) is not None
+
+
+def files_in_force(path: Path, held: CoalitionFile) -> dict[Path, str]:
+    """The texts that a missing or outdated policy file needs. Empty if the file is in force, or has edits of its own.
+
+    Raises:
+        ConfigError: the policy in force has other changes than lists of columns.
+    """
+    in_force = policies_of(held, held.epochs[-1])
+    if path.exists():
+        source = read_policy(path)
+        if not _is_outdated(source, held):
+            return {}
+        texts = {source.rules_path: source.lines.written, path: source.lines.document.text}
+        candidates = [(texts, policy) for name, policy in in_force.items() if name == source.name]
+    else:
+        candidates = [(_proposed_files(path, policy), policy) for policy in in_force.values()]
+    for texts, policy in candidates:
+        with suppress(ConfigError):
+            texts[path] = _with_lists(read_policy(path, texts), policy)
+            if has_effect_of(read_policy(path, texts), policy):
+                return texts
+    raise ConfigError(
+        f"{path} is missing or out of date, and Comity cannot write the rules of {held.name} again. Get the files from"
+        " the member that has proposed these rules, or name a file with --policy"
+    )
+
+
+def has_effect_of(source: PolicySource, policy: Policy) -> bool:
+    """Whether a file compiles to a policy, apart from the order of listed columns and the numbers of its lines."""
+
+    def comparable(body: Policy) -> Policy:
+        sentences = {
+            rule: text for rule, text in body.sentences.items() if rule not in source.lines.sentences
+        }
+        return replace(body, sentences=sentences, assets=tuple(map(_with_sorted_lists, body.assets)))
+
+    return comparable(source.policy).is_same_as(comparable(policy))
+
+
+def _with_sorted_lists(entry: AssetRule) -> AssetRule:
+    if entry.export is None:
+        return entry
+    columns, withheld = tuple(sorted(entry.export.columns)), tuple(sorted(entry.export.withheld))
+    return replace(entry, export=replace(entry.export, columns=columns, withheld=withheld))
+
+
+def _is_outdated(source: PolicySource, held: CoalitionFile) -> bool:
+    """Whether a file has the rules of an earlier epoch, and not those in force."""
+    *earlier, newest = (
+        any(has_effect_of(source, policy) for policy in policies_of(held, epoch).values())
+        for epoch in held.epochs
+    )
+    return any(earlier) and not newest
+
+
+def _proposed_files(path: Path, policy: Policy) -> dict[Path, str]:
+    patterns = (assets_as_written(entry.pattern) for entry in policy.assets)
+    purpose = next((purpose.name for purpose in policy.purposes), "")
+    files = shared_files(patterns, purpose, is_closed=bool(policy.closed))
+    return {path.with_name(name): text for name, text in files.items() if name != TAXONOMY_FILE}
+
+
+def _with_lists(source: PolicySource, policy: Policy) -> str:
+    text = PolicyText(source.lines.document)
+    for data_class in set(policy.closed).difference(source.policy.closed):
+        text.close(data_class)
+    for entry in policy.assets:
+        lines = _lines_of(entry.export) if entry.export else {}
+        if lines:
+            # A star is no member's name, but only the star of a pattern matches it.
+            text.decide(entry.pattern, lines)
+    return text.document.text
+
+
+def _lines_of(export: Export) -> dict[str, list[str]]:
+    lines = {
+        "keep": [name for name in export.columns if name not in (*export.replaced, *export.personal)],
+        "mask": export.replaced,
+        "keep_personal": export.personal,
+        "plain": export.plain,
+        "withhold": export.withheld,
+    }
+    return {line: list(map(column_as_written, names)) for line, names in lines.items() if names}
