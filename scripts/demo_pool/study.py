@@ -75,7 +75,7 @@ class Study:
         addresses = {self.institute: f"127.0.0.1:{free_ports(1)[0]}"} | dict.fromkeys(self.clinics, "none")
         each_runs(
             {
-                member: f"comity init {member.name} --address {address}"
+                member: f"comity init {member.name} --closed --address {address}"
                 for member, address in addresses.items()
             }
         )

@@ -12,6 +12,7 @@ from playwright.sync_api import sync_playwright
 
 from browser import SWITCHES, chromium
 from dbt_locations import OFFLINE
+from example_project import list_columns
 from page_rules import publish_rule
 from ports import free_ports
 from quick_terminal import QuickTerminal
@@ -81,6 +82,8 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
             said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
             step.require_shown(said[-1])
             if step.command == "comity node start --detach":
+                list_columns(PAGE.read_text(), place / "comity/policy.toml")
+            if step.command == "comity policy publish --yes":
                 publish_rule(terminal.type, place, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
             terminal.type(f"dagster dev -f definitions.py --port {webserver}")
@@ -90,7 +93,7 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
             if isinstance(process, subprocess.Popen):
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
-    assert len(said) == 10
+    assert len(said) == 11
     Typed(
         "", "the run", ("dbt does not build 1 of the selected models", "contacts: contact_data")
     ).require_shown(said[-3])

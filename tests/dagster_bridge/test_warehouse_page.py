@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from example_project import list_columns
 from quick_terminal import QuickTerminal
 from transcripts import Written, steps_of
 
@@ -28,6 +29,8 @@ def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
             else:
                 command = step.command.replace("clinic.example", "clinic.example --listen 127.0.0.1:0")
                 step.require_shown(terminal.type(command))
+                if command == "comity node start --detach":
+                    list_columns(PAGE, place / "comity/policy.toml")
         block = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
         (place / "script.py").write_text(SCRIPT.format(block=block))
         assert "['days']" in terminal.type("python script.py")

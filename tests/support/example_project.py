@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from transcripts import Written, steps_of
 
 QUICKSTART = Path(__file__).parents[2] / "docs" / "quickstart.md"
 GOVERN = "from comity.dagster_bridge import govern\n\ndefs = govern(defs)\n"
+
+
+def list_columns(page: str, policy: Path) -> None:
+    """Add the line `keep` that a page names to the entry of the export."""
+    (line,) = re.findall(r"add `(keep = .*?)` to the entry", page)
+    entry = 'pattern = "*/partner_export"\n'
+    policy.write_text(policy.read_text().replace(entry, f"{entry}{line}\n"))
 
 
 def definitions(*, governed: bool = True) -> str:

@@ -14,6 +14,7 @@ import comity
 import command_line
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
+from example_project import list_columns
 from ports import free_ports
 from receivers import Receiver, receiver
 from studies import APPROVED, DEFERRED, NORTH, REFUSED, Member, on, policy, studies
@@ -73,7 +74,8 @@ def clinic_of_the_page() -> Generator[Member]:
         site = here.place / "script"
         site.mkdir()
         (site / "export.py").write_text(blocks("python")[0])
-        command_line.comity("policy", "template", site, "--scripts", site)
+        command_line.comity("policy", "template", site, "--scripts", site, "--closed")
+        list_columns(PAGE, site / "policy.toml")
         text, rules = ((site / name).read_text() for name in ("policy.toml", "policy.cedar"))
         node = here.member("clinic.example")
         file = Home(node.home).config
