@@ -6,6 +6,7 @@ This program types the commands that people of the two would type, and fails if 
 from __future__ import annotations
 
 import argparse
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -22,6 +23,7 @@ HERE: Final = Path(__file__).parent
 WAIT_S: Final = 60
 """Time for the institute's step to ask, and for the step to go on."""
 MAKE: Final = "dagster asset materialize -f definitions.py --select"
+ISSUE: Final = "comity credential issue --subject"
 NEXT: Final = """\
 scripts/demo --keep DIR     leaves both projects, their nodes' homes and the proof in DIR
 scripts/demo-audit DIR      verifies that proof and the report again, without a node
@@ -59,7 +61,7 @@ def found_coalition(clinic: Organization, institute: Organization) -> None:
 
 
 def start_nodes(clinic: Organization, institute: Organization) -> None:
-    """Start both nodes, and give authority to both Dagster projects and to an officer of the clinic."""
+    """Start both nodes, and give authority to both Dagster projects."""
     # A node ends with this program, however this program ends.
     nodes = [
         member.start("comity node start --json --until-eof", speaks=True) for member in (clinic, institute)
@@ -68,14 +70,11 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
     for node in nodes:
         require_ready(node)
     clinic.run("comity node status --until all")
-    issue = "comity credential issue --subject"
     automation = "automation/dagster --kind automation --node-key --class data-steward"
-    each_runs(dict.fromkeys((clinic, institute), f"{issue} {automation}"))
-    clinic.run(f"{issue} {automation} --coalition own")
+    each_runs(dict.fromkeys((clinic, institute), f"{ISSUE} {automation}"))
+    clinic.run(f"{ISSUE} {automation} --coalition own")
     # The backup makes the secret under which the clinic seals.
     clinic.run("comity node backup clinic.backup")
-    officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
-    clinic.run(f"{issue} {officer} --action approve --asset '*/survival' --out officer --publish")
 
 
 def release(clinic: Organization, institute: Organization) -> None:
@@ -97,14 +96,30 @@ def release(clinic: Organization, institute: Organization) -> None:
     say("The clinic has decided on `patients` alone. The institute's node has no record of it:", alone)
 
 
+def add_column(clinic: Organization) -> None:
+    """The source gains a column that no rule knows. The same job runs again, and the column stays at the clinic."""
+    source, log = clinic.path / "patients.csv", clinic.path / "dagster.log"
+    header, *rows = source.read_text().splitlines()
+    source.write_text("\n".join([f"{header},diagnosis", *(f"{row},C34.1" for row in rows), ""]))
+    clinic.run(f"{MAKE} '*'")
+    stored = read_table(clinic.path / "data/patients.parquet").column_names
+    require("diagnosis" in stored, "the clinic's own table has the column diagnosis")
+    warnings = re.findall(r"Comity: .*diagnosis.*", log.read_text())
+    require(warnings, "the run names the column diagnosis")
+    say("The source gains the column `diagnosis`, and the same job runs again. The run says:", warnings[-1])
+
+
 def estimate(clinic: Organization, institute: Organization) -> None:
     """The institute uses the table, after the officer of the clinic has approved that."""
-    # Dagster starts while the clinic looks at its own decision.
+    # Dagster starts while the clinic gives authority to its officer, and looks at its own decision.
     run = institute.start(f"{MAKE} survival")
+    officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
+    clinic.run(f"{ISSUE} {officer} --action approve --asset '*/survival' --out officer --publish")
     why = clinic.ask(
         "comity why released", "decided: restrict", "restrict clinic.example/released", "because"
     )
-    say("The asset `released` has a column `name`. The institute gets the table without it. Why?", why)
+    require("released: columns sex, days" in why, f"the export has sex and days alone:\n{why}")
+    say("The institute gets `released` without `name` and `diagnosis`. Why?", why)
     needs = clinic.ask("comity waiting", "because", "needs an approval", "comity approve", within_s=WAIT_S)
     say(
         "The institute makes `survival` from the table, also in Dagster. Its step waits for the clinic:",
@@ -119,7 +134,10 @@ def estimate(clinic: Organization, institute: Organization) -> None:
     seen = (institute.path / "columns.txt").read_text()
     require(seen == "sex days", f"the institute gets sex and days alone, and not {seen}")
     keys = clinic.ask("comity uses released", "institute.example/automation/dagster was given the keys")
-    say("The step has opened the copy with a key from the clinic's node. That is on record:", keys)
+    say(
+        f"The step's copy had only the columns `{seen}`. It got the key from the clinic's node, on record:",
+        keys,
+    )
 
 
 def tell(place: Path) -> None:
@@ -127,12 +145,17 @@ def tell(place: Path) -> None:
     clinic, institute = Organization(place, "clinic"), Organization(place, "institute")
     for name in ("taxonomy.toml", "policy.toml", "policy.cedar", "own.toml", "own.cedar"):
         shutil.copy(HERE / name, place)
-    rules = (place / "policy.cedar").read_text().split("\n\n")
-    say("A clinic and an institute found a coalition. Both sign its policy, which has this rule:", rules[2])
+    shutil.copy(HERE / "patients.csv", clinic.path)
+    export = (place / "policy.toml").read_text().split("\n\n")[1]
+    say(
+        "A clinic and an institute found a coalition. Both sign its policy, which lists what may leave:",
+        export,
+    )
     found_coalition(clinic, institute)
     say("Each starts its own node, and the nodes connect. The clinic also has rules of its own.")
     start_nodes(clinic, institute)
     release(clinic, institute)
+    add_column(clinic)
     estimate(clinic, institute)
     stranger = Folder(place / "results")
     institute.run("comity lineage export survival --out ../results/survival.bundle")

@@ -8,13 +8,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 
 @dg.asset
 def patients() -> pd.DataFrame:
-    return pd.DataFrame(
-        {
-            "name": ["Ada", "Ben", "Cleo", "Dov", "Eve", "Finn"],
-            "sex": ["f", "m", "f", "m", "f", "m"],
-            "days": [1010, 306, 765, 455, 883, 210],
-        }
-    )
+    return pd.read_csv("patients.csv")
 
 
 @dg.asset

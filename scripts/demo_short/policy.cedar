@@ -4,10 +4,6 @@ permit (principal in AuthorityClass::"data-steward", action == Action::"material
 @id("columns")
 permit (principal, action == Action::"include", resource is Column);
 
-@id("names-stay-home") @mode("restrict") @reason("names_a_patient")
-forbid (principal, action == Action::"include", resource is Column)
-when { resource.column_class == "identifies" };
-
 @id("officer-approves") @mode("defer") @reason("approval_missing") @needs("approval(class=data-protection-officer)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"study")
 unless { context.approvals.contains("data-protection-officer") };

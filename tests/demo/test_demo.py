@@ -102,11 +102,13 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     for phrase in (
         "defs = govern(defs)",
         "by one vote (quorum 1): clinic.example execute",
-        "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
+        "is written without diagnosis",
+        "because only the columns that `keep` lists leave",
+        "copy had only the columns `sex days`",
         "needs an approval by somebody who holds data-protection-officer",
         "was given the keys of 1 version under a permit",
         "Level: re-judged",
-        "Rows that follow from the records: 4 of 4 rows",
+        "Rows that follow from the records: 6 of 6 rows",
     ):
         assert phrase in done.stdout
     assert processes_naming(str(place)) == []
