@@ -125,8 +125,7 @@ def invite(
     With --name and --member, up to 13 organizations found a coalition. When all have used their codes, everybody
     compares one fingerprint of all keys. If one of them declines or does not come, nothing is founded.
 
-    Closed rules for --asset need Comity 0.5 at all founders. Otherwise the command proposes open rules, or fails if you
-    gave --closed.
+    If a founder has Comity 0.4, the rules for --asset are open, and --closed fails.
 
     With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
     With --member, the stages are invited, arrived, gathered, signed and joined.
@@ -155,9 +154,9 @@ def invite(
     founding = None
     if name:
         rules = partial(Founding.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables)
-        founding = rules(is_closed=bool(closed))
-        if asset and closed is None and wants_closed(closed, as_json=at.as_json):
-            founding = replace(rules(is_closed=True), fallback=founding)
+        founding = rules(is_closed=bool(asset) and wants_closed(closed, as_json=at.as_json))
+        if asset and closed is None:
+            founding = replace(founding, fallback=rules())
         founding.say_terms(at, 1 + len(member) if member else 2, guesses)
     if not member:
         run_invitation(at, founding, minutes, expect_key, automation)
