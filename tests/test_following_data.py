@@ -45,6 +45,7 @@ rules = st.builds(
     listed=st.booleans(),
     agents=st.booleans(),
     wildcard=st.booleans(),
+    closed=st.sampled_from(["", "", "careful", "hasty"]),
 )
 
 
@@ -111,12 +112,40 @@ WITH_COPIES = [
     st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
 ]
 IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
+CLOSED = Rules(closed="careful")
+EXPORTS = [
+    ("change_list", {0}, "as it is"),
+    ("change_rules", replace(CLOSED, listed=True, lines=True)),
+    *(("make", name) for name, way in WAYS.items() if not way.appends),
+    ("make", "files", 6),
+    ("agent_makes", "people", "whole row"),
+    ("preview",),
+    ("back_up",),
+    ("change_rules", Rules(closed="hasty")),
+    *(
+        ("make", name)
+        for name in ("files", "merged", "renamed", "script_renamed", "query", "command", "dbt_json")
+    ),
+    ("agent_makes", "people", "whole row"),
+    ("restore",),
+    ("settle",),
+    ("make", "files"),
+    ("change_list", set(), "as it is"),
+]
+"""Closed exports in each way, with a list of persons, a kill, an agent, a preview and a restore."""
 RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
 POOLING = [("change_rules", Rules(pseudonym="name", listed=True, agents=True)), ("pool",)]
 LATE_COPIES = [
     *(
         step
-        for change in (Rules(pseudonym="name"), Rules(email="columns"), Rules(listed=True), IN_LINES, None)
+        for change in (
+            Rules(pseudonym="name"),
+            Rules(email="columns"),
+            Rules(listed=True),
+            IN_LINES,
+            CLOSED,
+            None,
+        )
         for step in (
             ("change_rules", Rules()),
             ("exchange_fails",),
@@ -172,7 +201,7 @@ class Clinic(RuleBasedStateMachine):
         self.opening = (
             []
             if done
-            else IN_ENGINES
+            else [*IN_ENGINES, *EXPORTS]
             if coalitions == 1
             else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *LATE_COPIES]
         )

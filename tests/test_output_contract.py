@@ -25,6 +25,7 @@ from agents import agent, serving
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import NotFoundError
 from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.protocol.writing.spelling import column_as_written
 from dagster_runs import failure
 from exec_runs import Bench
 from file_contents import text_of
@@ -350,6 +351,14 @@ class Clinic:
             )
             return "\n".join(map(dg.serialize_value, instance.all_logs(result.run_id))).replace("\\n", "\n")
 
+    @staticmethod
+    def check_withheld(case, version):
+        """The record names the columns that the step's table had and the stored one lacks, and no other."""
+        stored = {column_as_written(name).casefold() for name in version["columns"]}
+        missing = {name for name in table_of(CASES[case].sql).column_names if name.casefold() not in stored}
+        assert set(map(column_as_written, version["columns_withheld"])) == missing
+        assert version.get("columns_unnamed") == 0 or not missing
+
     def outcome(self, case, way):
         """The filled cells of each row with the classes of the recorded columns, or the refusal."""
         name = f"{case}_by_{way}"
@@ -361,6 +370,7 @@ class Clinic:
             version = self.node.version(f"out/{name}")
             rows = [{column: cell for column, cell in row.items() if cell is not None} for row in rows]
             assert version["rows"] == len(rows)
+            self.check_withheld(case, version)
             reasons = {
                 column: self.node.reader().why(f"out/{name}", column)["intents"][0]
                 for column in set().union(*rows)

@@ -11,8 +11,8 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import name_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.node.client.export_signs import sign_of_leaving
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
+from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -43,6 +43,21 @@ def dbt_folder(metadata: Mapping[str, Any]) -> str:
     manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
     model: Any = manifest.get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
     return "/".join(PurePosixPath(model.get("original_file_path") or "").parts[:-1])
+
+
+def last_assets(definitions: dg.Definitions) -> dict[dg.AssetKey, str]:
+    """The assets that no other asset reads, each with the key of its IO manager if others may read there."""
+    shared: Mapping[str, Any] = definitions.resources or {}
+    stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
+    for assets in assets_defs_of(definitions):
+        read.update(dependency.asset_key for spec in assets.specs for dependency in spec.deps)
+        for key in assets.keys_by_output_name.values():
+            name = assets.get_io_manager_key_for_asset_key(key)
+            stores[key] = store_words(name, assets.resource_defs.get(name, shared.get(name)))
+    elsewhere = managers_elsewhere(list(stores.values()))
+    return {
+        key: "".join(elsewhere.intersection(store[:1])) for key, store in stores.items() if key not in read
+    }
 
 
 def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:

@@ -205,14 +205,15 @@ def storing_context(
 
 
 def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
-    """The table that an IO manager loads; None if it only writes, or loads a value without columns.
+    """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
 
     If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
     """
     partition = partitions_in(storing)[0]
     try:
         table: Any = manager.load_input(loading_context(storing, value, partition))
-    except NotImplementedError:
+    except (NotImplementedError, FileNotFoundError):
+        # The receiver of an export may take each file away.
         return None
     except Exception as exc:
         query = dg.AssetRecordsFilter(storing.asset_key, asset_partitions=[partition] if partition else None)

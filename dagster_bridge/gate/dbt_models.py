@@ -10,7 +10,7 @@ import secrets
 import shutil
 import sys
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -41,17 +41,24 @@ class DbtModels:
         self._results = Results(self._folder / "results.jsonl")
         self._plan = Plan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
 
-    def plan(self, outputs: Iterable[PermittedOutput], sources: SourcesForm | None) -> None:
+    def plan(
+        self, outputs: Iterable[PermittedOutput], sources: SourcesForm | None, refused: Iterable[LeftOut] = ()
+    ) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
         models = {
             self.ids[output.asset.partition("/")[2]]: replace(output, values=None) for output in outputs
         }
-        left_out = sorted(set(self.ids.values()) - models.keys())
+        stopped = {self.ids[name]: cause for name, cause in _stops(refused) if name in self.ids}
+        left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
         code = sources or SourcesForm()
         of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
         self._plan = replace(
-            self._plan, models=models, left_out=left_out, sources=replace(code, assets=of_models)
+            self._plan,
+            models=models,
+            left_out=left_out,
+            stopped=stopped,
+            sources=replace(code, assets=of_models),
         )
 
     def observe(self, exports: Iterable[PermittedOutput]) -> None:
@@ -134,6 +141,14 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
         "\n".join(lines),
         f"\nand {more} more, which `comity why` lists" if more else "",
     )
+
+
+def _stops(refused: Iterable[LeftOut]) -> Iterator[tuple[str, TermForm]]:
+    """The exports that have no permit because all listed columns are personal, each with its error."""
+    for output in refused:
+        name, causes = output.asset.partition("/")[2], {cause.code: cause for cause in output.causes}
+        if {"personal_kept", "extent_empty"} <= causes.keys():
+            yield name, replace(causes["personal_kept"], message=f"{name}: {_reason(output)}")
 
 
 def _reason(output: LeftOut) -> str:

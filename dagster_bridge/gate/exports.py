@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import NoneType
 
@@ -49,15 +49,19 @@ def send_if_unseen(
             step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
 
 
-def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext) -> None:
-    """Warn if the op of an export that returns a table also seems to write or upload data."""
+def warn_of_own_writes(
+    step: GovernedStep, context: StepExecutionContext, last_assets: Mapping[dg.AssetKey, str]
+) -> None:
+    """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
+    scan = cache(partial(own_writes, function_of(context.op_def)))
     for origin in origins_of(context) if step.dbt is None else ():
         under_permit = step.under_permit(context, origin.key)
-        if under_permit is None or issubclass(origin.kind(), NO_ROWS):
+        if under_permit is None:
             continue
-        step.exports.warn_of_own_writes(
-            under_permit.permitted, partial(own_writes, function_of(context.op_def))
-        )
+        if under_permit.permitted.export is None:
+            step.exports.warn_if_sent(under_permit.permitted, scan, last_assets.get(origin.key))
+        elif not issubclass(origin.kind(), NO_ROWS):
+            step.exports.warn_of_own_writes(under_permit.permitted, scan)
 
 
 def note_model(step: GovernedStep, name: str) -> None:

@@ -124,6 +124,8 @@ class GateOptions:
     unseen: frozenset[str] = field(default=frozenset(), compare=False)
     """The assets whose declared columns Comity cannot check."""
     sources: Sources = field(default_factory=Sources, compare=False)
+    last_assets: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str], compare=False)
+    """As `leaving_signs.last_assets` gives them."""
 
 
 class _Attempt(NamedTuple):
@@ -180,7 +182,7 @@ class Gate:
             step.begin(context)
             if step.has_permit:
                 note_inputs_of_graph(step, context)
-                warn_of_own_writes(step, context)
+                warn_of_own_writes(step, context, self.options.last_assets)
         elif in_test():
             say_ungoverned(context)
         return WatchedResults(context, step, self.names)

@@ -359,7 +359,8 @@ class GovernedStep(Course):
         if self.dbt is not None:
             starting = self._permitted_models(context, keys)
             # If the permit relies on the code's authors or reviews, the source files must not change.
-            self.dbt.plan(starting, self.form.sources if self.answer.holds_sources else None)
+            sources = self.form.sources if self.answer.holds_sources else None
+            self.dbt.plan(starting, sources, self.answer.left_out)
         else:
             starting = self._prepare_stores(context, in_engines)
         if not op_outputs:

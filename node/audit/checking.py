@@ -99,7 +99,7 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
     """
     audit = audit_in(folder)
     verdict = derive_verdict(folder, audit, roots, rows_in(folder), told) if audit.log else None
-    checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question)
+    checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question, audit.v)
     sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
     total, seen = sum(audit.totals.values()), set[int]()
     for _, same in groupby(rows_in(folder), key=lambda row: row.record):
@@ -111,14 +111,15 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
         for row in rows:
             tally.add(row)
             sheet.update(sheet_line(audit, row))
-            lines.update(json_line(row))
+            lines.update(json_line(audit, row))
         told("checking decisions", tally.rows, total)
     if sheet.hexdigest() != audit.files[CSV]:
         derived = chain([sheet_head(audit)], (sheet_line(audit, row) for row in rows_in(folder)))
         raise wrong(f"{CSV} has other rows than {LINES}, {_difference(folder / CSV, derived)}")
     if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
         # Another program might read a repeated key in another way.
-        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, map(json_line, rows_in(folder)))}")
+        derived = (json_line(audit, row) for row in rows_in(folder))
+        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, derived)}")
     if tally.totals() != audit.totals:
         raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
     if verdict is None or not audit.is_derived:
@@ -182,7 +183,9 @@ class _RowChecker:
         self._files: Mapping[str, str] = audit.files
         self._name, self._held, self._targets = "", RecordsById(), list[Stored]()
         self._about = self._against = matters.by_subject(())
-        self._past = PastGovernance(self._held.get, audit.member, audit.made, names=audit.question.names)
+        self._past = PastGovernance(
+            self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+        )
         self._findings = Findings(self._past, self._against)
         self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
 
@@ -210,7 +213,7 @@ class _RowChecker:
                     f"{LINES} leaves out a row of {row.asset} under {record[:16]}: {row.outcome} at {row.at}"
                 )
             if rows_v1.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
-                self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row)}")
+                self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row, audit.v)}")
 
     def require_no_other_files(self) -> None:
         """Refuse a signed file that nothing has checked, such as a second page."""
@@ -233,7 +236,9 @@ class _RowChecker:
             expected.setdefault(row_key(expected_row), []).append(expected_row)
         for row in rows:
             same = [
-                finish_row(msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld)
+                finish_row(
+                    self.result.audit, msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld
+                )
                 for candidate in expected.get(row_key(row), ())
             ]
             differences = [_differences(row, candidate) for candidate in same] or [

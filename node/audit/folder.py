@@ -45,11 +45,11 @@ T = TypeVar("T")
 class Statement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
-    `v` is 5 for a report, 4 for one whose sentences are unchecked, 3 for one without reviewers, and 2 for one without
-    a log. It is 1 for usage, and for the reports of `rows_v1`.
+    `v` is 6 for a report, 5 for one without `classes_left`, 4 for one whose sentences are unchecked, 3 for one without
+    reviewers, and 2 for one without a log. It is 1 for usage, and for the reports of `rows_v1`.
     """
 
-    v: Literal[1, 2, 3, 4, 5] = 1
+    v: Literal[1, 2, 3, 4, 5, 6] = 1
     claim: Literal["audit", "usage"]
     member: str
     coalition: str

@@ -7,8 +7,11 @@ from collections.abc import Callable, Iterable, Sequence
 from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.case import CompiledPolicy, Governance
+from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import compile_rules
+from comity.node.audit.rows import WITH_RETURNED
 from comity.node.audit.unicode_escapes import without_new_characters
+from comity.node.facts.exports import OUTGOING
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
@@ -28,11 +31,13 @@ class PastGovernance:
     Attributes:
         member, now: the organization that makes the report, and the time of the report.
         names: whether people are named. If not, the beginning of the id of their credential stands for them.
+        form: the form of the report.
         epochs: by id, in the order of the chain.
         governing: the records of taxonomies and policies, by kind and the digest of their body.
     """
 
-    def __init__(self, find: Find, member: str, now: int, *, names: bool) -> None:
+    def __init__(self, find: Find, member: str, now: int, *, names: bool, form: int = WITH_RETURNED) -> None:
+        self.form = form
         self.find, self.member, self.now, self.names = find, member, now, names
         self.epochs: dict[bytes, Epoch] = {}
         self.governing: dict[tuple[str, bytes], Stored] = {}
@@ -108,6 +113,11 @@ class PastGovernance:
                     of_columns.setdefault(column.name, set()).add(column.column_class)
         of_data, of_columns = self._rules[epoch, asset]
         return of_data.union(*(of_columns.get(name, ()) for name in columns or of_columns))
+
+    def is_export(self, epoch: bytes, asset: str) -> bool:
+        """Whether a policy of an epoch says that an asset leaves its organization."""
+        entries = filter(None, (policy.entry_for(asset) for policy in self._policies(epoch)))
+        return any(entry.export or class_within(entry.data_class, OUTGOING) for entry in entries)
 
     def holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
         """The holder of a credential, its kind, and those who delegated to it."""

@@ -20,8 +20,8 @@ TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "
 class Tally:
     """Counts rows, and keeps those that the page shows."""
 
-    def __init__(self, question: Question) -> None:
-        self.template = templates().get(question.template)
+    def __init__(self, question: Question, form: int) -> None:
+        self.template = templates(form).get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
             (demand.by, demand.outcomes): Counter[tuple[str, ...]]() for demand in demands if demand.by
@@ -42,6 +42,8 @@ class Tally:
         self.epochs.add(row.epoch)
         self.old.add(row)
         for (by, outcomes), counts in self.groups.items():
+            if "classes_left" in by and not row.classes_left:
+                continue
             if not outcomes or row.outcome in outcomes:
                 counts[tuple(_value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)

@@ -42,7 +42,7 @@ class Writer:
         self, folder: Path, audit: Audit, store: History, past: PastGovernance, bundler: Bundler
     ) -> None:
         self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
-        self.tally = Tally(audit.question)
+        self.tally = Tally(audit.question, audit.v)
         self._batch: list[tuple[Matter, list[Row], list[bytes]]] = []
         self._targets: dict[bytes, None] = {}
         self._batches = 0
@@ -113,9 +113,9 @@ class Writer:
                     self.store.find(bytes.fromhex(hex_id)) for hex_id in row.versions if row.obligations
                 )
                 counted = sum(map(self.store.rows_withheld, filter(None, versions)))
-                self.tally.add(finish_row(row, name if is_proved else "", counted))
+                self.tally.add(finish_row(self.audit, row, name if is_proved else "", counted))
                 sheet.write(sheet_line(self.audit, row))
-                lines.write(json_line(row))
+                lines.write(json_line(self.audit, row))
         self._batch, self._targets, self.store.read = [], {}, {}
 
     def _rederived(

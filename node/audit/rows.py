@@ -38,6 +38,8 @@ _OF_RESULTS: Final = {
     "result_declined": "{who} declined a copy of {version} for {to}.",
 }
 
+WITH_RETURNED: Final = 6
+"""The first form whose rows go by the columns that a table had, and have `classes_left`."""
 FOUND_NO_FILE: Final = "found no file of it left"
 """In the text of a deletion that does not show that there ever was a file."""
 
@@ -89,7 +91,8 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     causes: Texts = ()
     """The codes in the votes."""
     columns_withheld: Texts = ()
-    """The columns that the permit drops."""
+    """The columns that Comity took out of the tables that the step returned. If no version's record says that, `text`
+    has "The permit withholds", and these are the columns that the permit drops."""
     partitions: int = 0
     """The number of partitions of the output."""
     partitions_withheld: int = 0
@@ -154,9 +157,11 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     vouched_by: Texts = ()
     """The vouchers that the permit rests on: the recognised coalition with its id, the asset that its data crossed
     into, and the members that signed."""
+    classes_left: Texts = ()
+    """For a copy, and for the versions of an export: the classes of the asset and of the columns that it has."""
 
 
-def in_words(row: Row) -> str:
+def in_words(row: Row, form: int) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     to = "every member" if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":
@@ -172,14 +177,15 @@ def in_words(row: Row) -> str:
         sentences = [f"{first} {row.asset} for {to}.", approved, row.text]
     else:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
-        wanted = f"make {row.asset}" + (f" from {_shortened(row.inputs)}" if row.inputs else "")
-        wanted = f"query {_shortened(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
+        wanted = f"make {row.asset}" + (f" from {shortened(row.inputs)}" if row.inputs else "")
+        wanted = f"query {shortened(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
         if row.text.startswith(OFFERED) and not row.versions:
             wanted = f"read {source_of(row.asset) or row.asset} for pooled queries"
         realm = f" in {row.realm}" if row.realm != PRODUCTION else ""
         declined = "Declined by" if row.outcome == "declined" else "Declined earlier by"
         # Only the record of a version shows that its step kept to the permit.
         withheld = "Withheld" if row.versions and UNSEEN not in row.own_word else "The permit withholds"
+        columns = f"{withheld} columns: {shortened(row.columns_withheld)}." if row.columns_withheld else ""
         sentences = [
             f"{_asker(row)}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
             "" if row.answer else _outcome_sentence(row),
@@ -189,7 +195,7 @@ def in_words(row: Row) -> str:
             *(f"The CI {ci} says that a forge recorded a review." for ci in row.forge_reviews),
             *(f"Vouched for by {voucher}." for voucher in row.vouched_by),
             f"{declined} {', '.join(row.declined_by)}." if row.declined_by else "",
-            f"{withheld} columns: {_shortened(row.columns_withheld)}." if row.columns_withheld else "",
+            columns if form < WITH_RETURNED else "",
             f"{withheld} partitions: {row.partitions_withheld}." if row.partitions_withheld else "",
             row.text,
             f"Versions made: {len(row.versions)}." if row.versions else "",
@@ -217,5 +223,5 @@ def _asker(row: Row) -> str:
     return f"A step of {program} at {row.member}" if is_shared else f"{row.requester}, with {program},"
 
 
-def _shortened(names: Texts, most: int = 12) -> str:
+def shortened(names: Texts, most: int = 12) -> str:
     return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")

@@ -22,11 +22,12 @@ from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEM
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, Row, Texts
+from comity.node.audit.row_columns import add_columns, classes_of_table
+from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, WITH_RETURNED, Row, Texts
 from comity.node.client.look_forms import LOOKED
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import Stored
-from comity.protocol.bodies.engine_media_types import enforced, not_allowed
+from comity.protocol.bodies.engine_media_types import enforced_on, not_allowed
 from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
 from comity.protocol.deciding.code_reviews import OUTCOMES
@@ -226,10 +227,12 @@ class Request:
         if row.outcome == "restrict" and any(not content.columns for content in contents):
             row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
         beyond = list(row.columns_withheld)
-        for withheld, how in (enforced(content, beyond) for content in contents):
+        for withheld, how in (enforced_on(content, beyond) for content in contents):
             row.columns_withheld = tuple(withheld) if how else row.columns_withheld
             if (seen := how.get("seen", "")) not in row.text:
                 _add_text(row, seen, not_allowed(how))
+        if self.past.form >= WITH_RETURNED:
+            _add_text(row, *add_columns(row, self.past, decision.body.epoch, versions))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
         rests_on = (decision, *self._votes_of(decision), *named, *versions)
         self._add_findings(row, group, rests_on, decision.body.t)
@@ -308,7 +311,7 @@ class Request:
         )
         if not is_waiting:
             row.votes = row.causes = row.columns_withheld = row.obligations = ()
-            row.versions = row.taken_back = row.found_since = row.vouched_by = ()
+            row.versions = row.taken_back = row.found_since = row.vouched_by = row.classes_left = ()
             row.partitions_withheld, row.rows_made = 0, 0
             row.decision = row.own_word = row.text = ""
             _add_text(row, "" if is_approval else self.reason(word))
@@ -477,6 +480,8 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
             state.owners,
         )
         row.classes = in_order(_classes(past, epoch, version.body.asset, state, version.body.content.columns))
+        if outcome == "copied" and past.form >= WITH_RETURNED:
+            row.classes_left = in_order(classes_of_table(past, epoch, version))
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED else 0
     if outcome == "copied":

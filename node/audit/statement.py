@@ -14,8 +14,9 @@ from comity.node.audit.row_filter import Question
 from comity.node.audit.store_gaps import Coverage
 from comity.node.store.history import Heading
 
-FORM: Final = 5
+FORM: Final = 6
 """The form that this release writes. Its wording is frozen: another sentence needs another form."""
+FIRST_FROZEN: Final = 5
 PAGE: Final = "report.html"
 CSV: Final = "decisions.csv"
 LINES: Final = "decisions.jsonl"
@@ -38,7 +39,7 @@ class Audit(Statement, kw_only=True):
     @property
     def is_derived(self) -> bool:
         """Whether a verifier can derive all sentences. Earlier releases changed theirs within one form."""
-        return self.v >= FORM
+        return self.v >= FIRST_FROZEN
 
     @property
     def has_all_rows(self) -> bool:

@@ -22,9 +22,9 @@ COUNTED: Final = "Only this node counted the rows that were withheld."
 RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
-def finish_row(row: Row, bundle: str, rows_withheld: int) -> Row:
+def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
     """Add to a row what does not follow from records."""
-    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row)
+    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row, audit.v)
     if rows_withheld or not bundle:
         words = (row.own_word, COUNTED if rows_withheld else "", "" if bundle else UNPROVED)
         row.own_word = " ".join(filter(None, words))
@@ -32,7 +32,7 @@ def finish_row(row: Row, bundle: str, rows_withheld: int) -> Row:
 
 
 def _fields(audit: Audit) -> tuple[str, ...]:
-    last = {1: "text", 2: "orchestrator", 3: "orchestrator"}.get(audit.v)
+    last = {1: "text", 2: "orchestrator", 3: "orchestrator", 4: "vouched_by", 5: "vouched_by"}.get(audit.v)
     return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
 
 
@@ -44,8 +44,9 @@ def sheet_line(audit: Audit, row: Row) -> bytes:
     return line_of(msgspec.structs.astuple(row)[: len(_fields(audit))]).encode()
 
 
-def json_line(row: Row) -> bytes:
-    return msgspec.json.encode(row) + b"\n"
+def json_line(audit: Audit, row: Row) -> bytes:
+    fields = _fields(audit)
+    return msgspec.json.encode(dict(zip(fields, msgspec.structs.astuple(row), strict=False))) + b"\n"
 
 
 def row_key(row: Row) -> tuple[str, str, str]:

@@ -8,13 +8,16 @@ from importlib.resources import files
 
 import msgspec
 
+from comity.node.audit.rows import WITH_RETURNED
+
 
 class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One demand of a law or a review. `at` is its place in the source.
 
     Attributes:
         answer, cannot: what the records show of it, and what they cannot show.
-        by, outcomes: the page counts the rows with these outcomes by these fields.
+        by, outcomes: the page counts the rows with these outcomes by these fields. It skips rows without
+            `classes_left` if that is one of the fields.
     """
 
     at: str
@@ -41,6 +44,16 @@ class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @cache
-def templates() -> dict[str, Template]:
-    text = files("comity.node.audit").joinpath("templates.toml").read_text(encoding="utf-8")
-    return msgspec.convert(tomllib.loads(text), dict[str, Template])
+def templates(form: int = WITH_RETURNED) -> dict[str, Template]:
+    """The templates in the words of one form of reports."""
+    loaded = msgspec.convert(_file("templates.toml"), dict[str, Template])
+    if form < WITH_RETURNED:
+        return loaded
+    for name, newer in msgspec.convert(_file("templates_6.toml"), dict[str, list[Demand]]).items():
+        by_place = {demand.at: demand for demand in (*loaded[name].demands, *newer)}
+        loaded[name] = msgspec.structs.replace(loaded[name], demands=tuple(by_place.values()))
+    return loaded
+
+
+def _file(name: str) -> dict[str, object]:
+    return tomllib.loads(files("comity.node.audit").joinpath(name).read_text(encoding="utf-8"))

@@ -19,6 +19,9 @@ FINDINGS_MAX: Final = 1_000
 """The search of values stops counting a kind here, so this count means "at least". Each finding costs a check."""
 SHAPE_ROWS: Final = 10_000
 """Most rows from which a shape is taken. They show whether values repeat, in a few milliseconds for a column."""
+LABELS_MAX: Final = 200
+"""A text with more different values is no list of labels. There are about so many countries."""
+PERSONS: Final = "names of persons"
 _NEARLY_ALL: Final = 0.9
 _TYPE_WORDS: Final[dict[ShapeType, str]] = {
     "text": "text",
@@ -98,6 +101,8 @@ class ColumnShape:
     """For times: the years between the earliest tenth and the latest tenth. Dates of birth span decades."""
     contact: str = ""
     """The `ContactKind` that the sample has, if any."""
+    resembles: str = ""
+    """For text with few different values: what these look like, such as "postal addresses". It is only a guess."""
 
     def in_words(self) -> str:
         """Such as "text, nearly all distinct"."""

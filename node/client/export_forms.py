@@ -101,6 +101,13 @@ class ExportState:
     own_writes: list[str] = field(default_factory=list[str])
     is_unseen: bool = False
 
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the rules in force leave something for the review."""
+        if self.is_unseen:
+            return self.kind in ("unplaced", "open")
+        return self.kind not in ("listed", "any") or any(c.state == "undecided" for c in self.columns)
+
 
 @dataclass(frozen=True, slots=True)
 class Exports:
@@ -109,3 +116,5 @@ class Exports:
     exports: list[ExportState]
     unread: dict[str, list[str]]
     """By whole id: assets that are no exports and that no governed step reads, with their personal columns."""
+    review: str = REVIEW
+    """The command that decides on them."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -13,6 +14,19 @@ _LEAVING: Final = re.compile(
     r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
     r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
 )
+_ELSEWHERE: Final = re.compile(
+    r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
+)
+"""Classes and places of IO managers that write to another service."""
+
+
+def managers_elsewhere(stores: Sequence[Sequence[str]]) -> set[str]:
+    """The keys of the IO managers that write to another service, except one that keeps most of a project's assets.
+
+    Others may read there. That is only a reason to warn. `stores` has an entry for each asset, as `sign_of_leaving`.
+    """
+    counts = Counter(store[0] for store in stores if store and _ELSEWHERE.search(" ".join(store[1:])))
+    return {key for key, count in counts.items() if 2 * count <= len(stores)}
 
 
 def sign_of_leaving(

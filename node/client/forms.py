@@ -556,6 +556,8 @@ class ActuationForm:
     """The seal in the heading that came with the start, if the version was written sealed."""
     salted: bool = False
     """Whether `digest` is salted. The node keeps no salt."""
+    columns_withheld: list[str] | None = None
+    """The columns that Comity took out of the step's table; None if not known. An empty name is only counted."""
 
 
 @dataclass(frozen=True, slots=True)

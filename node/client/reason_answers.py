@@ -65,7 +65,8 @@ class WrittenVersion(Enforced):
     columns: list[str]
     """The columns of the table; empty if Comity has not seen them."""
     columns_withheld: list[str]
-    """The columns that the permit drops; empty for a checked table."""
+    """The columns that Comity took out of the step's table. Without `columns_unnamed`: those that the permit drops.
+    Empty for a checked table."""
     wrong: WrongVersionDetails | None
     """Why the version is invalidated or tainted; null if it is not."""
 

@@ -96,8 +96,9 @@ class PermittedAs(Enforced, total=False):
     mode: str
     """`execute` or `restrict`. Missing if this node does not hold the permit."""
     columns_withheld: list[str]
-    """The declared columns that the permit does not allow. If the asset declares none: the columns of its inputs that
-    the permit withholds by their class. Empty for a checked table. Missing if this node does not hold the permit."""
+    """The columns that Comity took out of the step's table. Without `columns_unnamed`: the declared columns that the
+    permit does not allow, or those of the inputs that it withholds by their class. Empty for a checked table. Missing
+    if this node does not hold the permit."""
     obligations: list[Term]
     """The conditions of the permit. Missing if this node does not hold the permit."""
 

@@ -11,15 +11,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from comity.node.client.column_forms import ColumnShape
+from comity.node.client.column_forms import LABELS_MAX, PERSONS, ColumnShape
 from comity.node.coalition.personal_names import personal_columns
 
 ROWS_MIN: Final = 50
 """Fewer values do not show whether a text is a label that repeats, or belongs to one person."""
-LABELS_MAX: Final = 200
-"""A text with more different values is no list of labels. There are about so many countries."""
 _LONG_DIGITS: Final = 7
 """Telephone, account and insurance numbers have at least so many digits."""
+_ACCOUNT_DIGITS: Final = 9
+"""A date such as 20260131 is shorter."""
 _BIRTH_YEARS_MIN: Final = 25
 """The dates of birth of adults span more years than this, and the dates of a business seldom do."""
 
@@ -114,6 +114,8 @@ def _by_values(shape: ColumnShape) -> ColumnProposal:
 
 
 def _for_text(shape: ColumnShape) -> ColumnProposal:
+    if shape.resembles and not _has_labels(shape):
+        return ColumnProposal("withhold", f"it seems to hold {shape.resembles}")
     if shape.rows < ROWS_MIN:
         return ColumnProposal("undecided", f"it has fewer than {ROWS_MIN} values to judge by")
     if 2 * shape.distinct > shape.rows:
@@ -125,6 +127,12 @@ def _for_text(shape: ColumnShape) -> ColumnProposal:
     return ColumnProposal("keep", "its few values repeat")
 
 
+def _has_labels(shape: ColumnShape) -> bool:
+    """Whether the name of a column explains why its values are words in capitals, as those of cities are."""
+    words = " ".join(_WORDS.findall(shape.name)).lower()
+    return shape.resembles == PERSONS and re.fullmatch(rf"(.* )?({_THING})( ?name)?", words) is not None
+
+
 def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
     if _numbers_the_rows(shape):
         return ColumnProposal("withhold", "it numbers the rows, as a key does")
@@ -134,6 +142,8 @@ def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
         return ColumnProposal("withhold", "its numbers are long, and most are distinct")
     if shape.distinct > LABELS_MAX:
         return ColumnProposal("withhold", f"it has over {LABELS_MAX} different long numbers")
+    if shape.digits >= _ACCOUNT_DIGITS:
+        return ColumnProposal("withhold", "its numbers are as long as those of telephones and cards")
     return ColumnProposal("keep", "its few values repeat")
 
 

@@ -9,7 +9,7 @@ loses the columns with personal names. These are the rules of earlier releases, 
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_signs import sign_of_leaving
+from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
@@ -38,10 +38,6 @@ TAXONOMY_FILE: Final = "taxonomy.toml"
 ENTRIES_MAX: Final = 1_000
 """A policy has at most 1,024 entries."""
 
-_ELSEWHERE: Final = re.compile(
-    r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
-)
-"""Classes and places of IO managers that write to another service."""
 
 _EXPORTS: Final = ("exports", "outgoing")
 """Prefixes of assets that leave. The first that the project does not read gets an entry, so the rule is in use."""
@@ -111,10 +107,6 @@ class MadeTable(msgspec.Struct, frozen=True):
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
         )
 
-    def is_elsewhere(self) -> bool:
-        """Whether it is kept by a service, where others might read it."""
-        return _ELSEWHERE.search(" ".join(self.store[1:])) is not None
-
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
@@ -140,11 +132,11 @@ class Proposal:
     is_closed: bool = False
 
     @classmethod
-    def of(cls, table: MadeTable, usual: Collection[str], *, is_closed: bool) -> Proposal:
-        """The proposal for an asset. `usual` are the IO managers that keep most of the project's assets."""
+    def of(cls, table: MadeTable, unusual: Collection[str], *, is_closed: bool) -> Proposal:
+        """The proposal for an asset. `unusual` is the result of `managers_elsewhere`."""
         personal = personal_columns(table.asset, table.columns or table.mentioned)
         leaves = table.leaves(is_closed=is_closed)
-        elsewhere = not leaves and table.is_elsewhere() and table.store[0] not in usual
+        elsewhere = not leaves and bool(table.store) and table.store[0] in unusual
         may_leave = f"its IO manager {table.store[0]} writes to another service" if elsewhere else ""
         return cls(table, personal, leaves, may_leave, bool(table.columns), is_closed=is_closed)
 
@@ -303,9 +295,8 @@ def proposed_files(
         tables: the assets that the projects write. Without any, the rules are for all assets.
         read: the assets that the projects only read. They have no record, so no entry may match them.
     """
-    stores = Counter(table.store[0] for table in tables if table.store)
-    usual = {store for store, count in stores.items() if 2 * count > len(tables)}
-    proposals = _trace_to_exports([Proposal.of(table, usual, is_closed=is_closed) for table in tables])
+    unusual = managers_elsewhere([table.store for table in tables])
+    proposals = _trace_to_exports([Proposal.of(table, unusual, is_closed=is_closed) for table in tables])
     notable = [p for p in proposals if p.personal or p.leaves or p.may_leave]
     sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
     rules = [BASE_RULES, PERSONAL_RULE]

@@ -105,8 +105,8 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         withhold: Columns that somebody has decided not to keep. `comity policy review` does not ask about them again.
         harmless: Single addresses or numbers that kept text may have, as in `["help@shop.example"]`. Steps read them
             from this file, and they are never published.
-        own_writes: Calls by which the asset's code may write or upload data itself, as in `["to_csv"]`. Steps read
-            them from this file, and then do not warn of them.
+        own_writes: Calls by which the asset's code may write or upload data itself, as in `["to_csv"]`, or the key
+            of its IO manager. Steps read them from this file, and then do not warn of them.
         rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
         unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
             default only their writer may. `true` also lets a `comity.Table` have `digest=False`.

@@ -102,11 +102,12 @@ def governance(
     if len(votes) < len(decided.votes):
         raise DecodeError(f"a vote of the decision {decision.hex()[:16]} is not held here")
     beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
-    withheld, how = enforced(made.content, beyond) if made is not None else (beyond, Enforced())
+    withheld, how = enforced(made, beyond) if made is not None else (beyond, Enforced())
     more = {
         "enforcement": how.get("enforcement"),
         "seen": how.get("seen"),
-        "columnsNotAllowed": how.get("columns_not_allowed"),
+        "columnsNotAllowed": how.get("columns_not_allowed")
+        or ([] if how.get("enforcement") == "checked" else None),
     }
     return {
         "asset": intent.classes[index].asset,

@@ -47,6 +47,7 @@ CHECKS: Final = (
     "credentials",
     "owner_policy",
     "published",
+    "exports",
 )
 """The stable names of the checks, in the order in which their findings are shown."""
 

@@ -1,4 +1,4 @@
-"""The doctor's checks of the running node: epoch, peers, quorum, witnesses, credentials, consents, outdated assets.
+"""The doctor's checks of the running node: epoch, peers, quorum, witnesses, credentials, consents, assets, exports.
 
 The first check is whether the node answers.
 """
@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import base64
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
+from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S, HOUR_S
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
@@ -24,6 +25,7 @@ from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.spelling import assets_as_written
 from comity.protocol.writing.toml_values import date_of
 
 TIMEOUT_S: Final = 10.0
@@ -354,4 +356,28 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("published", f"{text}: remove the copy", about=version.asset)
 
 
-CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated)
+def exports(examined: Examination) -> Iterator[DoctorFinding]:
+    """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
+    if not examined.runs:
+        return
+    client = _client(examined)
+    try:
+        listed = client.exports()
+    except NodeError as exc:
+        yield not_tried("exports", f"the exports are not known: {exc}")
+        return
+    review = f"{listed.review} --home {examined.home.word}"
+    closed = (export for export in listed.exports if export.kind != "open")
+    if undecided := [export.asset for export in closed if export.is_undecided]:
+        yield warning("exports", f"not all columns are decided in {_assets(undecided)}", review)
+    if listed.unread:
+        # Most of these are reports for the organization itself.
+        text = f"assets with personal columns that no governed step reads: {_assets(listed.unread)}"
+        yield ok("exports", f'{text}. If others get one, write data_class = "outgoing" in its entry')
+
+
+def _assets(ids: Iterable[str]) -> str:
+    return first_of([assets_as_written(asset.partition("/")[2]) for asset in ids])
+
+
+CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated, exports)

@@ -6,7 +6,7 @@ An asset may have hundreds of versions in a lineage, such as one for each day. T
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from comity.node.core.core import CoalitionCore
@@ -71,22 +71,21 @@ def _data_set(group: list[MadeVersion]) -> Json:
     }
 
 
-def _evidence(version: MadeVersion) -> str:
-    """Return what a version's record shows about the columns that its permit does not allow."""
-    if version.get("enforcement") == "applied":
-        return "withheld"
-    if not version["columns"]:
-        return "unseen"
-    return "absent" if "columns_not_allowed" in version else "withheld"
+def _evidence(version: MadeVersion) -> Iterator[tuple[str, str]]:
+    """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
+    withheld, lacking = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
+    if "columns_unnamed" in version:
+        yield from (("withheld", column) for column in withheld)
+        yield from (("lacking", column) for column in lacking)
+        return
+    evidence = "absent" if version.get("enforcement") == "checked" else "lacking"
+    is_unseen = not version["columns"] and version.get("enforcement") != "applied"
+    yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *lacking))
 
 
 def _left_out(group: list[MadeVersion]) -> list[Json]:
     """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
-    counts = Counter(
-        (_evidence(version), column)
-        for version in group
-        for column in dict.fromkeys(version.get("columns_not_allowed", version.get("columns_withheld", ())))
-    )
+    counts = Counter(pair for version in group for pair in dict.fromkeys(_evidence(version)))
     columns: dict[tuple[str, bool], list[str]] = {}
     for (evidence, column), count in counts.items():
         columns.setdefault((evidence, count == len(group)), []).append(column_as_written(column))

@@ -1,4 +1,4 @@
-"""The first page: the organization's assets, what has left it, what was refused, and the problems of its node.
+"""The first page: the organization's assets and exports, what has left, what was refused, and the problems of its node.
 
 It covers all coalitions of the node. The records are read in portions, so that votes do not wait.
 """
@@ -20,12 +20,14 @@ from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.automation_credentials import usual_realm
+from comity.node.facts.exports import review_command
 from comity.node.facts.listing_quotas import fair_share
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of
 from comity.node.views import intents_and_decisions, node_state
 from comity.node.views.credential_expiry import NOTICE_S, credential_ends
+from comity.node.views.exports import export_states
 from comity.node.views.intents_and_decisions import decision_row
 from comity.node.views.invalidated_versions import own_wrong
 from comity.node.views.outflow import Exit, Outflow
@@ -77,9 +79,10 @@ class Overview:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
         since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[Exit, int]()
-        refused, refusals = list[Any](), 0
+        refused, refusals, exports = list[Any](), 0, list[dict[str, Any]]()
         for core in first.coalitions:
             yield from _add_assets(core, assets)
+            yield from _add_exports(core, exports)
             for way, at in (yield from self._outflows[core.coalition].since(core, since)).items():
                 left[way] = max(at, left.get(way, 0))
             refusals += len(core.store.places("refusal", since, 0))
@@ -93,6 +96,8 @@ class Overview:
             "days": DAYS,
             "assets": rows[:LISTED_MAX],
             "assets_count": len(rows),
+            "exports": sorted(exports, key=lambda row: not row["review"])[:LISTED_MAX],
+            "exports_count": len(exports),
             "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
             "left": [way._asdict() | {"at": left[way]} for way in exits if way in listed],
             "left_count": len(exits),
@@ -128,6 +133,27 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
             row["columns"] = len(names)
         if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:
             yield
+
+
+def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
+    """Add each export with its columns by their state, as the review shows them."""
+    governance = core.holdings.governance()
+    for export in export_states(core, governance) if governance is not None else ():
+        by_state: dict[str, list[str]] = {}
+        for column in export.columns:
+            by_state.setdefault(column.state, []).append(column.name)
+        rows.append(
+            {
+                "asset": export.asset,
+                "coalition": core.name if core.coalitions.are_several else "",
+                "kind": export.kind,
+                "columns": by_state,
+                "is_unseen": export.is_unseen,
+                "own_writes": export.own_writes,
+                "review": review_command(core) if export.is_undecided else "",
+            }
+        )
+        yield
 
 
 def _newest_refusals(core: CoalitionCore, since: int) -> Iterable[Any]:

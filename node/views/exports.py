@@ -19,7 +19,7 @@ from comity.node.client.export_forms import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import governance_in, named_here
-from comity.node.facts.exports import kind_in, lacks_entry, sign_for
+from comity.node.facts.exports import kind_in, lacks_entry, review_command, sign_for
 from comity.node.facts.returned_columns import all_notes
 from comity.node.facts.undeclared_columns import classes_of_version
 from comity.node.store.queries import assets_below
@@ -44,10 +44,15 @@ def exports_of(core: CoalitionCore) -> Exports:
     Raises:
         Refused: `governance_missing`.
     """
-    governance, notes = governance_in(core), all_notes(core)
-    written = _own_assets(core)
-    exports: list[ExportState] = []
-    for asset in sorted({*notes, *written}):
+    governance = governance_in(core)
+    exports = list(export_states(core, governance))
+    others = _own_assets(core).difference(export.asset for export in exports)
+    return Exports(exports, dict(_unread(core, governance, sorted(others))), review_command(core))
+
+
+def export_states(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
+    notes = all_notes(core)
+    for asset in sorted({*notes, *_own_assets(core)}):
         noted_at, note = notes.get(asset, (0, None))
         kind = _kind_of(core, governance, asset, note.sign if note is not None else "")
         if kind is None:
@@ -55,9 +60,7 @@ def exports_of(core: CoalitionCore) -> Exports:
         note = note or _from_version(core, asset)
         columns = list(_columns(core, governance, note, kind))
         sign = sign_for(asset, note.sign)
-        exports.append(ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen))
-    others = written.difference(export.asset for export in exports)
-    return Exports(exports, dict(_unread(core, governance, sorted(others))))
+        yield ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen)
 
 
 def _own_assets(core: CoalitionCore) -> set[str]:

@@ -274,7 +274,7 @@ def _permitted_as(holdings: Holdings, version: Actuation) -> PermittedAs:
     permitted = read_version(version, holdings.get)
     if permitted is None:
         return {}
-    withheld, how = enforced(version.content, permitted.columns_withheld(holdings.get))
+    withheld, how = enforced(version, permitted.columns_withheld(holdings.get))
     return {
         **how,
         "mode": str(permitted.claim.mode),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, read_version
@@ -21,6 +22,12 @@ from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.writing.spelling import column_as_written
 from comity.protocol.writing.verified import VerifiedRecord
 
+LISTED_MAX: Final = 200
+"""Columns of one class that are named for an output which can have no others."""
+_ONLY_THESE: Final = "Its table can have only these columns."
+_NO_TABLE: Final = "Comity stores no column of it. The step may send its inputs, if each is a closed export."
+_ANY: Final = "The request names no columns, so the step can add further columns of any name."
+
 
 @dataclass(frozen=True, slots=True)
 class Data:
@@ -30,6 +37,7 @@ class Data:
         columns: each column with a class that it has, or with an empty text.
         is_known: whether records name the columns. If not, `columns` are those that a policy expects.
         replaced: the columns of an output whose values have to be replaced.
+        limit: for an output, the line that says which columns it can have.
     """
 
     asset: str
@@ -38,6 +46,7 @@ class Data:
     columns: tuple[tuple[str, str], ...]
     is_known: bool
     replaced: frozenset[str] = frozenset()
+    limit: str = ""
 
 
 def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> Data:
@@ -63,7 +72,7 @@ def data_written(
     permitted: PermittedClass | None,
     read: Sequence[Data],
 ) -> Data:
-    """One output. If it declares no columns, it may have each column that is read and not withheld."""
+    """One output. If it declares no columns, it may have each column that is read and not withheld, and any other."""
     data = data_of(governance, group.asset, state, permitted.columns_kept() if permitted else group.columns)
     terms = keyed_obligations(permitted) if permitted else []
     names = [column_as_written(name) for table in (*read, data) for name, _ in table.columns]
@@ -71,11 +80,13 @@ def data_written(
         name for term in terms if term.code in REPLACEMENTS for name in columns_of(term.parameters, names)
     )
     data = replace(data, replaced=frozenset(named))
-    if group.columns:
-        return data
+    if data.is_known:
+        return replace(data, limit=_ONLY_THESE)
+    if not group.has_any_column():
+        return replace(data, columns=(), limit=_NO_TABLE)
     columns = dict.fromkeys(column for table in (*read, data) for column in table.columns)
     gone = classes_withheld(terms)
-    return replace(data, columns=tuple(column for column in columns if column[1] not in gone))
+    return replace(data, columns=tuple(column for column in columns if column[1] not in gone), limit=_ANY)
 
 
 def columns_withheld(
@@ -123,8 +134,8 @@ def _of_version(
     return data_of(governance, version.body.asset, version.header.governance, names)
 
 
-def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
-    """Lines on each of few assets, or on many together. `unknown` is the line for columns that no record names."""
+def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
+    """Lines on each of few assets, or on many together. `unknown` is the line for versions without columns."""
     of_asset: defaultdict[str, list[Data]] = defaultdict(list)
     for batch in batches:
         of_asset[batch.asset].append(batch)
@@ -134,18 +145,21 @@ def described(batches: Sequence[Data], unknown: str) -> Iterator[str]:
         owners = words.row(sorted({owner for data in some for owner in data.owners}))
         classes = words.row(map(words.name, sorted({name for data in some for name in data.classes})))
         yield f"{named}: {classes or 'unclassed'} data of {owners or 'unknown owners'}."
-        yield from _columns((data for data in some if data.is_known), "")
-        if lacking := [data for data in some if not data.is_known]:
-            which = f"For {words.assets(e.asset for e in lacking if e.asset) or 'some'}: " * (some != lacking)
-            yield which + unknown
-            yield from _columns(lacking, " that it may have")
+        alike = defaultdict[tuple[bool, str], list[Data]](list)
+        for data in sorted(some, key=lambda data: not data.is_known):
+            alike[data.is_known, data.limit if data.is_known else data.limit or unknown].append(data)
+        for (is_known, line), part in alike.items():
+            which = f"For {words.assets(e.asset for e in part if e.asset) or 'some'}: " * (len(alike) > 1)
+            yield from [which + line] if line else ()
+            yield from _columns(part, "" if is_known else " that it may have")
 
 
 def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
     of_class: defaultdict[str, list[str]] = defaultdict(list)
-    replaced, guessed = dict[str, bool](), list[str]()
+    replaced, guessed, most = dict[str, bool](), list[str](), words.NAMED_MAX
     for data in some:
+        most = LISTED_MAX if data.limit == _ONLY_THESE else most
         unclassed = {column_as_written(column): column for column, name in data.columns if not name}
         guessed += (unclassed[column] for column in looking_personal(data.asset, unclassed))
         for column, name in data.columns:
@@ -154,7 +168,7 @@ def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
     for name in sorted(of_class, key=lambda name: (not name, name)):
         others = "Columns without a class" if len(of_class) > 1 else "Columns"
         shown = words.row(
-            words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]
+            (words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]), most
         )
         yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."
     if guessed := [column for column in guessed if not replaced[column]]:

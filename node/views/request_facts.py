@@ -72,7 +72,6 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     beside = words.row(
         words.name(other.name) for other, some in others.items() if not some or None in some.values()
     )
-    unknown = "The request names no columns, so anything that is read may be in it."
     realm = intent.header.realm
     preview = f" It is the preview {words.name(realm.removeprefix(_PREVIEW))}, which production never uses."
     facts = {
@@ -82,7 +81,7 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
         "Data read": [*described(read, "Your node has no record of its columns.")]
         or ["The request names no data."],
         "Data written": _extract_lines(intent.body)
-        + [line for some in written.values() for line in described(some, unknown)],
+        + [line for some in written.values() for line in described(some)],
         "Withheld or replaced": words.by_asset(limits)
         + [f"The rules of the coalition {beside} may withhold more."] * bool(beside),
         "Who gets it": [

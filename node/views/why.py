@@ -524,7 +524,9 @@ def _written_versions(
         )
         read = item_filled(chosen.body, intent, permit.body)
         beyond = read.columns_withheld(core.holdings.get) if read is not None else []
-        withheld, how = enforced(chosen.body.content, list(map(column_as_written, beyond)))
+        withheld, how = enforced(chosen.body, beyond)
+        if "columns_not_allowed" in how:
+            how["columns_not_allowed"] = list(map(column_as_written, how["columns_not_allowed"]))
         rows.append(
             {
                 "actuation": chosen.id.hex(),
@@ -532,7 +534,7 @@ def _written_versions(
                 "partition": chosen.body.partition,
                 "partitions": len({version.body.partition for version in versions}),
                 "columns": list(map(column_as_written, chosen.body.content.columns)),
-                "columns_withheld": withheld,
+                "columns_withheld": list(map(column_as_written, withheld)),
                 **how,
                 "wrong": wrong_version(core, chosen),
             }

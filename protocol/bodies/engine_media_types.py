@@ -8,10 +8,13 @@ Spec: docs/spec/table.md section 6.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypedDict
 
+from comity.protocol.deciding.column_classes import folded
+
 if TYPE_CHECKING:
-    from comity.protocol.bodies.execution import Content
+    from comity.protocol.bodies.execution import Actuation, Content
 
 ENGINE_TABLE: Final = "application/vnd.comity.engine-table.v1"
 _APPLIED: Final = "; permit=applied"
@@ -46,16 +49,30 @@ class Enforced(TypedDict, total=False):
     seen: str
     """The same in words, and whether the record names content, only columns, or nothing. Missing with `enforcement`."""
     columns_not_allowed: list[str]
-    """For a checked table: the columns that the permit does not allow. Comity has seen the table without them, and has
-    withheld none. Missing for other versions."""
+    """The columns that the permit does not allow, and that the step's table did not have. Missing if the record does
+    not say which columns that table had."""
+    columns_unnamed: int
+    """The number of further withheld columns, which the record does not name. Missing for a checked table, and with
+    `columns_not_allowed`."""
 
 
-def enforced(content: Content, beyond: list[str]) -> tuple[list[str], Enforced]:
+def enforced(version: Actuation, beyond: list[str]) -> tuple[list[str], Enforced]:
     """The columns that count as withheld from a version, and what else its record says. All views ask here.
 
     Args:
-        beyond: the columns that its permit does not allow.
+        beyond: the columns that its permit does not allow. They count as withheld if the record says no more.
     """
+    withheld, how = enforced_on(version.content, beyond)
+    if not version.returned or is_only_checked(version.content.media_type):
+        return withheld, how
+    had = set(map(folded, version.withheld))
+    how["columns_not_allowed"] = [name for name in beyond if folded(name) not in had]
+    how["columns_unnamed"] = max(0, version.returned - len(version.content.columns) - len(version.withheld))
+    return list(version.withheld), how
+
+
+def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforced]:
+    """As `enforced`, from the content alone. Reports up to form 5 know no more."""
     how, dialect = enforcement_of(content.media_type), re.search(r"dialect=([\w.-]+)", content.media_type)
     if not how:
         return beyond, {}
@@ -71,6 +88,12 @@ def enforced(content: Content, beyond: list[str]) -> tuple[list[str], Enforced]:
 
 
 def not_allowed(how: Enforced) -> str:
-    """The sentence about the columns that a checked table may not have; empty if there are none."""
+    """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
     names = ", ".join(how.get("columns_not_allowed", ()))
     return names and f"Comity saw the table without the columns that the permit does not allow: {names}."
+
+
+def withheld_in_words(names: Sequence[str], unnamed: int) -> str:
+    """The withheld columns of a version, with those that its record only counts."""
+    count = f"{unnamed:,} {'more ' if names else ''}column{'' if unnamed == 1 else 's'} that no record names"
+    return " and ".join(filter(None, (", ".join(names), count if unnamed else "")))

@@ -472,7 +472,8 @@ class Actuation(Form, frozen=True):
     governance state of the data is in the header, so it remains when the body is erased. `subjects` is the digest of an
     index of the people about whom the data hold decisions. Only the writer has the index, and no judgement reads it.
     From tier 2 on, `signature` is that of the context's key over the content. `seal` names the key under which the
-    version was written, if it is sealed. `content` is that of the plaintext.
+    version was written, if it is sealed. `content` is that of the plaintext. `returned` counts the version's columns
+    and those that Comity took out of the step's table, if it knows them. `withheld` names some of the latter.
     """
 
     salt: Salt
@@ -493,6 +494,8 @@ class Actuation(Form, frozen=True):
     pseudonym_keys: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=2)] = ()
     signature: Annotated[bytes, msgspec.Meta(max_length=SIGNED_NOTE_BYTES_MAX)] = b""
     seal: Annotated[bytes, msgspec.Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)] | None = None
+    returned: Natural = 0
+    withheld: Columns = ()
     critical: tuple[ShortText, ...] = ()
 
 

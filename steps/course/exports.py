@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from comity.steps.evidence.own_writes import OwnWrite
 
 _UNSEEN: Final = ExportTerms("open", is_unseen=True)
+_UPLOADS: Final = ("upload", "put")
+"""The beginnings of the calls that send a file to another service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,20 +91,52 @@ class StepExports:
         """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
         if output.export is None or output.asset in self._own_writes:
             return
-        accepted = self._lines_of(output.asset).own_writes
-        writes = [write for write in scan() if write.call not in accepted]
-        places = [f"{write.call} in {Path(write.path).name}:{write.line}" for write in writes]
-        self._own_writes[output.asset] = places
-        if writes:
-            from comity.protocol.writing.toml_values import quote
-
-            calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(write.call for write in writes)))))
+        places, line = self._unaccepted(output, map(_place_of, scan()))
+        if places:
             self._client.warn(
-                f"the code of {name_of(output)} seems to write or upload data itself: {', '.join(places[:NAMED_MAX])}."
+                f"the code of {name_of(output)} seems to write or upload data itself: {places}."
                 " Comity restricts only the table that the step returns, so such a file keeps all columns. Move the"
                 f" call into a second asset that reads {name_of(output)}. If it sends none of these data, add"
-                f" `own_writes = [{calls}]` to the entry."
+                f" `{line}` to the entry."
             )
+
+    def warn_if_sent(
+        self, output: PermittedOutput, scan: Callable[[], Sequence[OwnWrite]], manager: str | None = None
+    ) -> None:
+        """Under a closed policy, warn if an asset that is no export seems to send its data somewhere.
+
+        Args:
+            manager: None if a later step may read the asset, and so its files. Then only uploads count. Otherwise the
+                key of its IO manager if that writes to another service, or an empty text.
+        """
+        if output.export is not None or output.asset in self._own_writes:
+            return
+        if not any(policy.get("closed") for policy in self._policies):
+            return
+        writes = [
+            _place_of(write) for write in scan() if manager is not None or write.call.startswith(_UPLOADS)
+        ]
+        places, line = self._unaccepted(
+            output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
+        )
+        if places:
+            self._client.warn(
+                f"{name_of(output)} is no export, but seems to write or upload data elsewhere: {places}. All its"
+                ' columns can leave there. If others get them, give it an entry with data_class = "outgoing".'
+                f" Otherwise add `{line}` to the entry that covers it."
+            )
+
+    def _unaccepted(self, output: PermittedOutput, writes: Iterable[tuple[str, str]]) -> tuple[str, str]:
+        """The places of the calls that an asset's entry does not accept, and the line that would accept all."""
+        accepted = self._lines_of(output.asset).own_writes
+        others = [(call, place) for call, place in writes if call not in accepted]
+        self._own_writes[output.asset] = places = [place for _, place in others]
+        if not places:
+            return "", ""
+        from comity.protocol.writing.toml_values import quote
+
+        calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(call for call, _ in others)))))
+        return ", ".join(places[:NAMED_MAX]), f"own_writes = [{calls}]"
 
     def require_sendable(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
         """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
@@ -129,7 +163,7 @@ class StepExports:
         text = (
             f"{name} leaves the organization, and {what}, so Comity cannot see what it sends. Such a step may read only"
             f" closed exports, but {why}. Use two assets. The first, such as {table}, returns the table, and its entry"
-            f' has data_class = "outgoing" and `keep`. Then {name} takes {table} as its only input, and keeps its'
+            f' has data_class = "outgoing" and `keep`. Then {name} reads only such tables, and keeps its'
             f' upload code. `{export.review}` lists the columns. If nothing leaves, make its entry "internal"'
         )
         raise unwritable("export_unseen", text, asset=output.asset)
@@ -162,6 +196,10 @@ class StepExports:
             if returned := self._notes.get(str(cause.parameters.get("asset"))):
                 personal = names_among(returned.columns, columns_of(cause.parameters))
                 self.note(replace(returned, personal=personal))
+
+
+def _place_of(write: OwnWrite) -> tuple[str, str]:
+    return write.call, f"{write.call} in {Path(write.path).name}:{write.line}"
 
 
 def note_table(

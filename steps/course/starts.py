@@ -23,18 +23,19 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
     TermForm,
-    WithheldForm,
 )
 from comity.node.client.key_forms import Keys
 from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
 from comity.protocol.deciding.replaced_values import KEYS_DIFFER
 from comity.protocol.deciding.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
+from comity.protocol.limits import COLUMNS_MAX
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.permits.obligations import is_unseen
+from comity.steps.permits.export_locks import may_be_value
+from comity.steps.permits.obligations import RestrictedTable, is_unseen
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.storage.samples_and_previews import kept_in
 
@@ -230,14 +231,15 @@ class BegunOutput:
         return replace(measured, subjects=None, index=index)
 
     def actuation(
-        self, measured: MeasuredVersion, duration_ms: int, withheld: Sequence[WithheldForm] = ()
+        self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
     ) -> ActuationForm:
-        """The request to record a version that can be promoted."""
+        """The request to record a version that can be promoted, with the part that Comity took out of it."""
         fields = self._shared_fields(measured)
         return ActuationForm(
             **fields,
             duration_ms=duration_ms,
-            withheld=list(withheld),
+            withheld=list(restricted.withheld if restricted is not None else ()),
+            columns_withheld=_reported(restricted.columns_withheld) if restricted is not None else None,
             bound_by=measured.bound_by,
             dataset=measured.dataset,
             subjects=measured.index,
@@ -272,3 +274,10 @@ class BegunOutput:
             "rows": measured.rows,
             "columns": [] if is_unseen(self.permitted) else list(measured.columns),
         }
+
+
+def _reported(columns: Sequence[str]) -> list[str] | None:
+    """The withheld columns for the node. It learns no name that may be a value."""
+    if len(columns) > COLUMNS_MAX:
+        return None
+    return ["" if may_be_value(name) else name for name in columns]

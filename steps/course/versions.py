@@ -17,7 +17,6 @@ from comity.node.client import (
     NodeNotRunningError,
     PermittedOutput,
     TermForm,
-    WithheldForm,
 )
 from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
 from comity.steps.course.starts import BegunOutput
@@ -69,11 +68,6 @@ class NewVersion:
     @property
     def permitted(self) -> PermittedOutput:
         return self.output.permitted
-
-    @property
-    def withheld(self) -> Sequence[WithheldForm]:
-        """The rows that obligations have left out."""
-        return self.restricted.withheld if self.restricted is not None else ()
 
 
 def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
@@ -194,7 +188,7 @@ def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator
     for version in versions:
         if version.problem is not None or version.measured is None:
             return
-        yield version.output.actuation(version.measured, worked_ms, version.withheld)
+        yield version.output.actuation(version.measured, worked_ms, version.restricted)
 
 
 def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> StepError:

@@ -87,6 +87,9 @@ class HeldModels:
         Raises:
             DbtRuntimeError: the permit refuses the model, or nobody has asked for it.
         """
+        if problem := self._plan.stopped.get(model.id):
+            self._write(BuiltModel(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+            raise model.refusal(f"Comity: {problem.message}")
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             raise model.refusal(

@@ -27,6 +27,7 @@ class Plan:
         without_digest: the unique ids of models whose `comity.Table` has `digest=False`.
         sources: the code that the intent names, by dbt's unique ids.
         in_audit_mode: whether dbt builds as it would alone. Only the columns of `models` are noted then.
+        stopped: by unique id, the exports whose listed columns are all personal. They have no permit, and fail the run.
     """
 
     models: dict[str, PermittedOutput]
@@ -36,6 +37,7 @@ class Plan:
     without_digest: list[str] = field(default_factory=list[str])
     sources: SourcesForm = field(default_factory=SourcesForm)
     in_audit_mode: bool = False
+    stopped: dict[str, TermForm] = field(default_factory=dict[str, TermForm])
 
 
 @dataclass(frozen=True, slots=True)

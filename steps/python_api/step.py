@@ -452,6 +452,7 @@ def _governed(
         course.client.work_begins(log.warning)
         for output in permitted:
             course.exports.warn_of_own_writes(output, scan)
+            course.exports.warn_if_sent(output, scan)
         yield block
         block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except StepError as exc:

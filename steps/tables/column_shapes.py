@@ -12,14 +12,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape, ShapeType
+from comity.node.client.column_forms import LABELS_MAX, SHAPE_ROWS, ColumnShape, ShapeType
 from comity.steps.tables.arrow import is_reader, pa, pc, without_views
 from comity.steps.tables.column_values import Column, columns_computed, columns_in_memory
 from comity.steps.tables.contact_values import kind_in
+from comity.steps.tables.label_guesses import resemblance
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.seen_tables import columns_in
 
 _UUID: Final = pa.binary(16)
+_LABEL_CHARS_MAX: Final = 500
 _YEAR: Final = re.compile(r"[0-9]{4}-")
 _EXTENSIONS: Final[dict[str, ShapeType]] = {
     "arrow.json": "nested",
@@ -109,12 +111,14 @@ def shape_of(name: str, sample: Any, known: ShapeType | None = None) -> ColumnSh
     if kind == "text":
         cells = _without_empty(cells)
     try:
-        distinct = len(pc.unique(cells))
+        distinct = len(unique := pc.unique(cells))
     except pa.ArrowException:
-        distinct = len(set(map(repr, cells.to_pylist())))
+        distinct, unique = len(set(map(repr, cells.to_pylist()))), cells[:0]
     if kind == "time":
         return ColumnShape(name, kind, len(cells), distinct, years=_years(cells))
-    return ColumnShape(name, kind, len(cells), distinct, contact=kind_in([cells]) or "")
+    labels = unique.to_pylist() if kind == "text" and distinct <= LABELS_MAX else []
+    resembles = resemblance([label[:_LABEL_CHARS_MAX] for label in labels if isinstance(label, str)])
+    return ColumnShape(name, kind, len(cells), distinct, contact=kind_in([cells]) or "", resembles=resembles)
 
 
 def _type_of(kind: Any) -> ShapeType:

@@ -204,8 +204,8 @@ def upgrade_one_by_one(members: list[Organization], *, have_logs: bool = False) 
 
 def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
     """Draft each genesis as the release does whose newest edition this is."""
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda: engine_id(edition))
-    monkeypatch.setattr("comity.node.coalition.founding.vectors_digest", lambda: vectors_digest(edition))
+    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: engine_id(edition))
+    monkeypatch.setattr("comity.node.coalition.founding.vectors_digest", lambda _: vectors_digest(edition))
 
 
 def upgrade_the_rules(members: list[Organization]) -> None:

@@ -5,22 +5,28 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
+import subprocess
 
 import dagster as dg
 import pandas as pd
 import pytest
 
 import comity
+import dbt_locations
+from comity.dagster_bridge import govern
 from comity.node.client import ActuationForm, NodeError, NotFoundError, OutputForm, StartForm
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.writing.identifiers import sha256
+from comity.steps.course import exports
+from comity.steps.node_access.node_place import project_policies
 from command_line import comity as command
 from dagster_runs import failure
 from studies import INSTITUTE, NORTH, backup, founding_in, policy, restore, studies
-from warehouse_clinic import materialize, running_clinic, step
+from warehouse_clinic import CODE, materialize, running_clinic, step
 
 pytestmark = pytest.mark.xdist_group("closed_exports")
 NUMBERS = range(60)
@@ -50,8 +56,14 @@ def keeping(*columns, more=""):
     return f"outgoing\nkeep = {list(columns)}\n{more}"
 
 
+MANY = [f"measure_{number}" for number in range(40)]
 ENTRIES = {
+    "long_list": keeping(*MANY),
     "wards": keeping("id", "ward", more='withhold = ["holder"]'),
+    "taken": keeping("id"),
+    "narrow": keeping("id", "ward"),
+    "wide": keeping("id", "ward"),
+    "open": "outgoing\nkeep = ['*']",
     "renamed": keeping("id", "login"),
     "masked": keeping("id", more='mask = { login = "hidden" }'),
     "copy_masked": keeping("id", "contact", more='mask = { holder = "hidden" }'),
@@ -117,6 +129,83 @@ def test_an_unlisted_column_stays_and_the_run_names_it_unless_somebody_has_decid
         "listed",
         {"id": "kept", "email": "undecided", "holder": "withheld", "ward": "kept"},
     )
+
+
+def report_rows(node, folder, *options):
+    node.says("audit", "--out", folder, *options)
+    assert command("verify", folder).status == 0
+    rows = map(json.loads, (folder / "decisions.jsonl").read_text().splitlines())
+    return {row["asset"].partition("/")[2]: row for row in rows if row["versions"]}
+
+
+@pytest.mark.slow
+def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
+    make(node, "narrow", "people", lambda people: people[["id", "ward"]])
+    make(node, "open", "people", lambda people: people[["id", "holder"]])
+    assert "email" not in node.says("why", "narrow") + node.says("why", "open")
+    assert node.says("why", "open").startswith(f"{NORTH}/open was written without the column holder")
+    assert "this concerns the table that the step returned" in node.says("why", "open")
+    assert f"holder of {NORTH}/open is withheld" in node.says("why", "open.holder")
+    assert "has no column email: the step did not return it" in node.says("why", "open.email")
+    version = node.version("open")
+    assert (version["columns_withheld"], version["columns_not_allowed"]) == (["holder"], ["email"])
+    rows = report_rows(node, tmp_path / "report")
+    assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
+    assert "Withheld from the table that the step returned: holder." in rows["open"]["text"]
+    assert "ithheld" not in rows["narrow"]["text"]
+
+
+def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_path):
+    make(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
+    assert "without the columns email, holder and without 2 columns that no record names" in node.says(
+        "why", "wide"
+    )
+    node.comity("lineage", "export", "wide", "--out", tmp_path / "bundle")
+    node.comity("coalition", "roots", "--out", tmp_path / "roots")
+    assert b"zorb" not in (tmp_path / "bundle").read_bytes().lower()
+    verified = " ".join(command("verify", tmp_path / "bundle", "--roots", tmp_path / "roots").output.split())
+    assert (
+        "email, holder and 2 more columns that no record names from the table that the step returned"
+        in verified
+    )
+
+
+@pytest.mark.slow
+def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
+    for name in ("personal", "masked"):
+        make(node, name, "staged")
+    rows = report_rows(node, tmp_path / "report", "--template", "gdpr-30")
+    left = {name: rows[name]["classes_left"] for name in ("personal", "masked", "staged")}
+    assert left == {"personal": ["outgoing", "personal"], "masked": ["outgoing"], "staged": []}
+    assert "Personal data left in this export." in rows["personal"]["text"]
+    recipients = (tmp_path / "report/report.html").read_text().split("30(1)(d)")[1].split("30(1)(e)")[0]
+    assert f"<td>{NORTH}/masked</td><td>outgoing</td>" in recipients
+    assert "staged" not in recipients
+
+
+def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
+    def written(asset):
+        facts = node.reader().intent(node.step(asset, "people").intent)["facts"]
+        return str(next(fact["lines"] for fact in facts if fact["label"] == "Data written"))
+
+    assert "only these columns" in written("long_list")
+    assert all(name in written("long_list") for name in MANY)
+    assert "the step can add further columns" in written("open")
+    assert "Comity stores no column of it" in written("shipped/none")
+
+
+def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
+    make(node, "wards", "people")
+    make(node, "old_export", "people")
+    findings = json.loads(command("node", "doctor", "--home", node.home, "--json", status=None).output)[
+        "checks"
+    ]
+    undecided, unread = (finding for finding in findings if finding["check"] == "exports")
+    assert (undecided["verdict"], undecided["command"]) == (
+        "warning",
+        f"comity policy review --home {node.home}",
+    )
+    assert "old_export" in unread["sentence"]
 
 
 def test_the_note_has_shapes_sources_and_classes_and_no_value(node):
@@ -288,6 +377,71 @@ def test_a_step_that_turns_out_to_return_nothing_gets_no_record(node):
         node.version("shipped/late")
 
 
+class S3Files(dg.ConfigurableIOManager):
+    """Its receiver takes each file away."""
+
+    def handle_output(self, context, obj):
+        pass
+
+    def load_input(self, context):
+        raise FileNotFoundError
+
+
+def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_elsewhere(node, tmp_path):
+    (tmp_path / "comity").mkdir()
+    (tmp_path / "pyproject.toml").touch()
+
+    @dg.asset
+    def between() -> pd.DataFrame:
+        PEOPLE.to_csv(tmp_path / "between.csv")
+        return PEOPLE
+
+    @dg.asset
+    def sheet(between: pd.DataFrame) -> None:
+        between.to_csv(tmp_path / "sheet.csv")
+
+    @dg.asset(io_manager_key="bucket")
+    def copied(between: pd.DataFrame) -> pd.DataFrame:
+        return between
+
+    def warnings(policy_text):
+        (tmp_path / "comity/policy.toml").write_text(policy_text)
+        assets, resources = [between, sheet, copied], {"bucket": S3Files()}
+        govern(
+            dg.Definitions(assets=assets, resources=resources),
+            home=node.home,
+            code_root=CODE,
+            purpose="study",
+        )
+        with dg.DagsterInstance.ephemeral() as instance, pytest.MonkeyPatch.context() as patched:
+            patched.setattr(exports, "project_policies", lambda _: project_policies(tmp_path))
+            result = dg.materialize(assets, resources=resources, instance=instance)
+            lines = (entry.user_message for entry in instance.all_logs(result.run_id))
+            return sorted(line for line in lines if "is no export" in line)
+
+    in_bucket, in_file = warnings(closed(ENTRIES))
+    assert re.search(
+        r"copied is no export, .*: the IO manager bucket\..*`own_writes = \[\"bucket\"\]`", in_bucket
+    )
+    assert re.search(r"sheet is no export, .*: to_csv in test_closed_exports.py:\d+\.", in_file)
+    assert not warnings(closed(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'}))
+    assert not warnings(policy({"*/**": "internal"}))
+
+
+def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
+    with dg.DagsterInstance.ephemeral() as instance:
+        for _ in range(2):
+            asset = dg.asset(name="taken", io_manager_key="bucket")(lambda: PEOPLE)
+            resources = {"bucket": S3Files()}
+            govern(
+                dg.Definitions(assets=[asset], resources=resources),
+                home=node.home,
+                code_root=CODE,
+                purpose="study",
+            )
+            assert dg.materialize([asset], resources=resources, instance=instance).success
+
+
 def test_the_group_of_an_asset_is_a_sign(node):
     sent = []
     assert "no entry of the policy says" in shipping(
@@ -382,3 +536,33 @@ def test_an_older_coalition_is_told_to_upgrade():
         assert re.search(
             r"needs an upgrade: it has `keep` or `closed`.*comity\s+coalition\s+upgrade", text, re.DOTALL
         )
+
+
+MODELS = {
+    "models/given.sql": "select range as id, 'Zorb' || range as holder, 'north' as ward from range(60)",
+    "models/only_personal.sql": "select * from {{ ref('given') }}",
+    "models/below.sql": "select 1 as one from {{ ref('only_personal') }}",
+    "models/wards.sql": "select * from {{ ref('given') }}",
+}
+
+
+@pytest.mark.slow
+def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_personal_ones(tmp_path, monkeypatch):
+    dbt_locations.fork_dbt(monkeypatch)
+    # A step in audit mode asks dbt for its version, as it does without Comity.
+    monkeypatch.setattr(dbt_locations.resource, "check_output", subprocess.check_output, raising=False)
+    manifest = dbt_locations.write_project(tmp_path, MODELS)
+
+    def run(north):
+        project = dbt_locations.definitions(manifest)
+        return materialize(north, list(project.assets), resources=project.resources)
+
+    with running_clinic(closed(ENTRIES), PERSONAL_RULE) as north:
+        north.comity("audit-mode", "start", "*/**")
+        assert run(north).success
+        assert states(north, "wards") == ("listed", {"id": "kept", "holder": "withheld", "ward": "kept"})
+        north.comity("audit-mode", "end", "*/**")
+        result = run(north)
+        made = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
+        assert (result.success, made) == (False, {"given", "wards"})
+        assert "`mask`, `keep_personal` or `plain`" in north.says("why", "only_personal")

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 
 from audited import month, rows_of, sign_again, signed_again
 from comity.attestation.bundles.roots import fingerprint, parse_roots
+from comity.node.audit.statement import FORM
 from comity.node.audit.tables import UNPROVED
 from comity.node.messages.catalogue import pages
 from command_line import comity
@@ -24,8 +25,9 @@ from two_days import two_days
 
 ROOT = Path(__file__).parents[2]
 VECTORS = ROOT / "tests/vectors/reports"
+OF_FORMS = (VECTORS, ROOT / "tests/vectors/reports-6")
 OF_AUDIT = """completeness adverse_records headline missing_rows out_of_date_versions page past_governance row_filter
-prunings rows_from_records rows tables timeline log_verdict witnesses"""
+prunings row_columns rows_from_records rows tables timeline log_verdict witnesses"""
 WORDED = {
     **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
     "protocol/bodies/engine_media_types.py": None,
@@ -51,7 +53,7 @@ def wording():
         for page in of_code
         if page.sentence and page.family in ("cause", "node", "need", "obligation")
     }
-    for name in ("page.css", "templates.toml"):
+    for name in ("page.css", "templates.toml", "templates_6.toml"):
         phrases.add(f"{name} {sha256((ROOT / 'node/audit' / name).read_bytes()).hexdigest()}")
     for path, names in WORDED.items():
         for definition in ast.parse((ROOT / path).read_text()).body:
@@ -133,7 +135,7 @@ def _of_two_days(place):
         yield (
             "form",
             "the statement claims form 4",
-            signed_again(days.whole, node, "statement.json", '"v": 5', '"v": 4'),
+            signed_again(days.whole, node, "statement.json", f'"v": {FORM}', '"v": 4'),
             {},
         )
         period = ("--since", days.since)

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,6 +21,7 @@ import trio
 from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.engine_ids import engine_id, vectors_digest
 from comity.gossip.transport import Handler
 from comity.node.client import (
     ActuationForm,
@@ -300,8 +300,8 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
 def founding_in(edition: Edition) -> Generator[None]:
     """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
     with pytest.MonkeyPatch.context() as patched:
-        for name in ("engine_id", "vectors_digest"):
-            patched.setattr(founding, name, partial(getattr(founding, name), edition))
+        patched.setattr(founding, "engine_id", lambda _: engine_id(edition))
+        patched.setattr(founding, "vectors_digest", lambda _: vectors_digest(edition))
         yield
 
 

@@ -48,7 +48,7 @@ from comity.protocol.errors import ComityError, ConfigError
 if TYPE_CHECKING:
     from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
     from comity.node.client.code_forms import CodeStatement
-    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
+    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
     from comity.node.client.version_answers import WrongVersionDetails
     from comity.node.messages.catalogue import CausePage, Family
 
@@ -455,6 +455,7 @@ def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full:
     _say_work(out, request, reasons, full=full)
     for row in (row for row in written if "seen" in row):
         out.print(f"  {row['asset']}: {row.get('seen')}")
+    _say_scope(out, written)
     _say_unfinished(out, request, reasons, has_failed=has_failed)
 
 
@@ -599,6 +600,12 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
             if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
                 _say_why_wrong(out, row["wrong"])
+
+
+def _say_scope(out: Console, written: Iterable[WrittenVersion]) -> None:
+    """Say that withheld columns are missing only from the table that Comity has seen."""
+    if any(version["columns_withheld"] or version.get("columns_unnamed") for version in written):
+        out.print("  this concerns the table that the step returned, and no file that its code wrote itself")
 
 
 def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, has_failed: bool) -> None:

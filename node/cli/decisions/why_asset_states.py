@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 from comity.node.cli.decisions.intent_words import MODES, because, cannot_begin, declared_for
 from comity.node.cli.terminal.words import slot_of, term
 from comity.node.messages.escaping import named
+from comity.protocol.bodies.engine_media_types import withheld_in_words
+from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
 from comity.protocol.writing.spelling import column_as_written
 
@@ -90,7 +92,9 @@ class Verdict:
         is_checked: whether the step has written its table by itself, and Comity has only checked it.
         notes: further sentences.
         copies: the copies of input columns, and their sources, each with the sentence that names both.
-        withheld: the columns that the record of the write shows to be withheld.
+        withheld: the columns that the record of the write shows to be withheld, or else its permit.
+        lacking: the columns that the permit does not allow, and that the step's table did not have.
+        unnamed: the number of further withheld columns; None if the record does not say what the step returned.
     """
 
     asset: str
@@ -109,6 +113,8 @@ class Verdict:
     generation: int = 0
     copies: tuple[tuple[str, str], ...] = ()
     withheld: tuple[str, ...] = ()
+    lacking: tuple[str, ...] = ()
+    unnamed: int | None = None
 
 
 def joined(verdicts: Iterable[Verdict]) -> Verdict:
@@ -118,10 +124,15 @@ def joined(verdicts: Iterable[Verdict]) -> Verdict:
     # One run can ask twice, and only some coalitions may have decided on its second request.
     same = [part for part in parts if part.run == newest.run and not 0 < part.generation < newest.generation]
     worst = min(same, key=lambda verdict: verdict.state)
+    # A column that one coalition's record only counts may have a name in another.
+    unnamed = min((part.unnamed for part in same if part.unnamed is not None), default=None)
+    counted = {_unnamed_fate(part.unnamed) for part in same if part.unnamed and part.unnamed != unnamed}
     return replace(
         worst,
+        unnamed=unnamed,
+        withheld=tuple(name for part in same for name in part.withheld),
         reasons=tuple(reason for part in same if part.state is worst.state for reason in part.reasons),
-        effects=tuple(effect for part in same for effect in part.effects),
+        effects=tuple(effect for part in same for effect in part.effects if effect.fate not in counted),
         notes=tuple(dict.fromkeys(note for part in same for note in part.notes)),
     )
 
@@ -349,6 +360,8 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         is_listed=output.get("is_listed", False),
         columns=tuple(version["columns"] if version else ()),
         withheld=tuple(version["columns_withheld"] if version else ()),
+        lacking=tuple(version.get("columns_not_allowed", ()) if version else ()),
+        unnamed=version.get("columns_unnamed") if version else None,
         is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
@@ -395,26 +408,47 @@ def causes_of(request: ReasonIntent) -> list[VoteCause]:
     return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
 
 
-def _effects(
+def _unnamed_fate(count: int) -> str:
+    return f"without {withheld_in_words([], count)}"
+
+
+def _drops(
     request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
 ) -> Iterator[Effect]:
-    """Yield what a permit does to an output. `column` is the column that was asked about."""
+    """Yield the columns and classes that a permit takes from an output."""
     causes = causes_of(request)
     declared, kept = declared_for(request["intent"], output), frozenset(output["columns"])
     dropped = [name for name in declared if name not in kept]
-    dropped = version.get("columns_not_allowed", version["columns_withheld"]) if version else dropped
+    if version is not None:
+        lacking = version.get("columns_not_allowed", [])
+        # A column that the step did not return is named only if somebody asks for it.
+        shown = names_among(lacking, [column]) if "columns_unnamed" in version else lacking
+        dropped = [*version["columns_withheld"], *shown]
     if request["classes_withheld"]:
         yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, request["classes_withheld"])))
     # If an output declares no columns, the causes name the classes whose columns are dropped.
     followed = causes if not declared and not output["all_columns"] else []
     classes = sorted({name for cause in followed for name in listed_in(cause, "column_classes") if name})
+    lists = [cause for cause in causes if cause["code"] == "columns_listed"]
     for name in dropped:
-        if declared:
-            yield Effect(DROPPED, name, _reasons(row for row in causes if name in listed_in(row, "columns")))
+        if declared or output.get("is_listed"):
+            naming = [row for row in causes if name in listed_in(row, "columns")]
+            yield Effect(DROPPED, name, _reasons(naming or lists))
         elif not request["classes_withheld"]:
             yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
+    if version is not None and (unnamed := version.get("columns_unnamed")):
+        yield Effect(_unnamed_fate(unnamed), "", _reasons(lists))
     for name in classes if not dropped else ():
         yield Effect(f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name])))
+
+
+def _effects(
+    request: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
+) -> Iterator[Effect]:
+    """Yield what a permit does to an output. `column` is the column that was asked about."""
+    causes, drops = causes_of(request), list(_drops(request, output, version, column))
+    yield from drops
+    dropped = [effect.column for effect in drops]
     stored = version["columns"] if version else []
     has = {name.casefold() for name in stored}
     for obligation in output["obligations"]:

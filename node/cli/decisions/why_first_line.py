@@ -189,11 +189,7 @@ def _column_line(verdict: Verdict, column: str) -> str:
         answer = f"{permit} does not allow the column {name}, and Comity saw the table without it"
         answer = _because(answer, reasons)
     elif fate:
-        # No record says whether the step returned a column that its permit drops.
-        became = "is withheld" if fate == DROPPED else f"was {fate}"
-        answer = _because(f"The column {name} of {asset} {became}", reasons)
-        is_unread = key not in map(str.casefold, verdict.withheld)
-        answer += f" {_IF_RENAMED}" if fate == DROPPED and is_unread else ""
+        answer = _fate_line(verdict, column, fate, reasons)
     elif key in {other.casefold() for other in verdict.columns}:
         answer = f"The column {name} of {asset} was kept."
     elif copies:
@@ -208,6 +204,24 @@ def _column_line(verdict: Verdict, column: str) -> str:
     return " ".join(
         (answer, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
     )
+
+
+def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:
+    """A column is *withheld* only if the record says that the step's table had it."""
+    name, asset, key = named(column), verdict.label, column.casefold()
+    if fate != DROPPED:
+        return _because(f"The column {name} of {asset} was {fate}", reasons)
+    is_known = key in map(str.casefold, (*verdict.withheld, *verdict.lacking))
+    if verdict.unnamed is None:
+        line = _because(f"The permit for {asset} does not allow the column {name}", reasons)
+        line += " The table was written without it."
+    elif key in map(str.casefold, verdict.withheld):
+        line = _because(f"The column {name} of {asset} is withheld", reasons)
+    else:
+        line = _because(
+            f"{asset} has no column {name}: the step did not return it. Its permit would drop it", reasons
+        )
+    return line if is_known else f"{line} {_IF_RENAMED}"
 
 
 def _because(opening: str, reasons: Iterable[str]) -> str:

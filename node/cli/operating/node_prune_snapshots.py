@@ -76,7 +76,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     with _library_errors(name), work("searching files", as_json=at.as_json) as shown:
         if removes:
             old, history = history.remove(shown.told), opened()
-        withheld = list(map(column_as_written, versions[0].get("columns_withheld", []) if versions else ()))
+        withheld = list(map(column_as_written, _beyond_permit(versions[0]) if versions else ()))
         search = Search(history, permits, withheld, frozenset(() if removes else old))
         findings = search.findings(shown.told)
     codes = {term.code for permitted in permits for term in permitted.obligations}
@@ -93,6 +93,11 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     show(value, at.as_json, lambda out: _say(out, value, asset, has_past=has_past))
     if findings or is_recorded is False:
         raise typer.Exit(NEGATIVE)
+
+
+def _beyond_permit(version: MadeVersion) -> list[str]:
+    """The columns that a version must not have. Older files may have one that its own step did not return."""
+    return [*version.get("columns_withheld", ()), *version.get("columns_not_allowed", ())]
 
 
 def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]) -> list[str]:
@@ -138,7 +143,7 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
     for version in versions[:1]:
         # Without today's classes, only the recorded columns are known to be permitted.
         columns = [] if permits else [column_as_written(name) for name in version["columns"]]
-        withheld = version.get("columns_withheld", []) if permits else []
+        withheld = _beyond_permit(version) if permits else []
         keys = "".join(column_key(name).hex() for name in withheld)
         terms = [
             TermForm(term["code"], with_columns_as_written(term["parameters"]))

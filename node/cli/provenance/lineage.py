@@ -160,7 +160,7 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
 def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.messages.pooled import PADDED
-    from comity.protocol.bodies.engine_media_types import not_allowed
+    from comity.protocol.bodies.engine_media_types import not_allowed, withheld_in_words
     from comity.protocol.deciding.replaced_values import OLDER_ROWS
 
     state = version.get("governance", {})
@@ -183,10 +183,10 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     out.print(f"{indent}  {version.get('mode', 'permitted')}: permit {short(version['permit'])} by {voters}")
     for sentence in filter(None, (version.get("seen"), not_allowed(version))):
         out.print(f"{indent}    {sentence}")
-    if withheld := version.get("columns_withheld"):
-        # Only a record that names the columns of a version says what the table has.
-        label = "withheld columns" if version["columns"] else "the permit withholds the columns"
-        out.print(f"{indent}    {label}: {', '.join(withheld)}")
+    if withheld := withheld_in_words(version.get("columns_withheld", ()), version.get("columns_unnamed", 0)):
+        # Only a record that counts the step's columns says that the table had them.
+        label = "withheld columns" if "columns_unnamed" in version else "the permit withholds the columns"
+        out.print(f"{indent}    {label}: {withheld}")
     if version.get("mode") == "restrict" and not version["columns"]:
         out.print(f"{indent}    Comity has not seen the columns of this version")
     if version["media_type"].endswith(OLDER_ROWS):

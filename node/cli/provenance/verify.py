@@ -207,6 +207,7 @@ _EARLIER_ROOTS = (
 _OF_TARGET = {
     "sha256": "Its file has the SHA-256 {}.",
     "columns": "Its columns: {}.",
+    "withheld": "Comity withheld {}.",
     "restrictions": "The permits for it and its inputs asked to: {}.",
     "authors": "Its code was written by {}.",
     "reviewers": "Its code was reviewed by {}.",

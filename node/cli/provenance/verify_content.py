@@ -9,7 +9,7 @@ from typing import Final
 from comity.attestation.judgement.claims import ReadableRecord, read_version
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.bodies.engine_media_types import enforced
+from comity.protocol.bodies.engine_media_types import enforced, withheld_in_words
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
@@ -20,6 +20,12 @@ from comity.protocol.writing.spelling import column_as_written
 
 _UNSEEN: Final = "Its step returned no table, so Comity did not see what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
+
+
+def _withheld(version: Actuation) -> str:
+    names, how = enforced(version, [])
+    columns = withheld_in_words(list(map(column_as_written, names)), how.get("columns_unnamed", 0))
+    return columns and f"{columns} from the table that the step returned"
 
 
 class Contents:
@@ -49,9 +55,10 @@ class Contents:
         permitted = read_version(version.body, self._find)
         is_unseen = permitted is not None and permitted.group.listed and not content.columns
         words = {
-            "seen": _UNSEEN if is_unseen else enforced(content, [])[1].get("seen", ""),
+            "seen": _UNSEEN if is_unseen else enforced(version.body, [])[1].get("seen", ""),
             "sha256": content.digest.hex() if is_of_file and content.media_type in _FILE_TYPES else "",
             "columns": ", ".join(map(column_as_written, content.columns)),
+            "withheld": _withheld(version.body),
             "restrictions": "; ".join(self._restrictions(version.body, header.governance.restrictions)),
         }
         return {name: text for name, text in words.items() if text}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import stat
+from codecs import BOM_UTF8
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -43,6 +44,7 @@ _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
 """The lines that decide on a column even if it is personal."""
 _LINES_BY_STATE: Final = {"kept": "`plain`", "kept_personal": "`keep_personal`", "replaced": "a replacement"}
+_UNRUN: Final = "run the export once, to show its values"
 _QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
 
 
@@ -193,7 +195,9 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
             column.shape.in_words() if column.shape else "not seen",
             column.is_personal,
             proposals[column.name].decision,
-            proposals[column.name].reason,
+            proposals[column.name].reason
+            if column.shape or proposals[column.name].decision != UNDECIDED
+            else _UNRUN,
         )
         for column in filter(is_undecided, export.columns)
     ]
@@ -250,9 +254,9 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
         out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided:
-        out.print(f"Undecided: {first_of(undecided)}. Their undecided columns leave no closed export.")
+        out.print(f"Undecided: {first_of(undecided)}. A closed export withholds its undecided columns.")
     else:
-        out.print("No export that has run has an undecided column.")
+        out.print("All columns of the exports that have run are decided.")
 
 
 def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bool) -> None:
@@ -312,12 +316,13 @@ def _change(review: _Review, answer: str) -> str:
 
 
 def _write(path: Path, text: str, before: str) -> None:
-    """Replace the file, with its own line ends. If the new text is no valid policy, the old one stays."""
+    """Replace the file, with its own line ends and byte order mark. If the new text is invalid, the old one stays."""
     if text == before:
         return
     path = path.resolve()
     original, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
-    write_file(path, (text.replace("\n", "\r\n") if b"\r\n" in original else text).encode(), mode=mode)
+    text = text.replace("\n", "\r\n") if b"\r\n" in original else text
+    write_file(path, text.encode("utf-8-sig" if original.startswith(BOM_UTF8) else "utf-8"), mode=mode)
     try:
         read_policy(path)
     except ComityError:

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
+import msgspec
+
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import PermittedItem, permitted_classes, permitted_items
 from comity.attestation.judgement.inherited_classes import labels_of
@@ -39,6 +41,7 @@ from comity.node.facts.permit_use import (
 from comity.node.facts.salting import PermittedIntent, hides_discarded, needs_salt
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
 from comity.node.facts.versions import verdicts_on, work_on
+from comity.node.facts.withheld_columns import names_on_record
 from comity.node.intents.deciding.decisions import LinkedIntents, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.intents.work.verifications import verification_of
@@ -46,6 +49,7 @@ from comity.node.messages.terms import cause_of
 from comity.node.messages.validation_errors import misfit
 from comity.node.store.rows import Withheld
 from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start
+from comity.protocol.bodies.outcome import Mode
 from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.deciding.editions import Edition, excess
 from comity.protocol.deciding.execution_modes import way_in
@@ -53,6 +57,7 @@ from comity.protocol.deciding.extracts import source_of
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.exchange.sealing import SECRET_ID_BYTES, salt_of
 from comity.protocol.exchange.sealing import salted as salted_digest
+from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.spelling import column_as_written, column_spelled
@@ -486,6 +491,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
     )
     if outcome == "promoted":
         require_within(body, permitted)
+        body = _with_withheld_columns(core, body, permitted, form.columns_withheld)
         _require_classes_kept(core, body, permitted, form.older_columns)
     if (exceeded := excess(body, core.holdings.edition)) is not None:
         message = f"{exceeded.count} {exceeded.what} where the coalition's engines read {exceeded.most}"
@@ -502,6 +508,21 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         )
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
+
+
+def _with_withheld_columns(
+    core: CoalitionCore, body: Actuation, permitted: PermittedItem, withheld: Sequence[str] | None
+) -> Actuation:
+    """A record that also says which columns the step's table had, if a restricted step has reported that."""
+    if withheld is None or core.holdings.edition < Edition.SIXTH:
+        return body
+    if not withheld and permitted.claim.mode is Mode.EXECUTE:
+        return body
+    returned = len(body.content.columns) + len(withheld)
+    if not body.content.columns or returned > COLUMNS_MAX:
+        return body
+    names = names_on_record(core, permitted, body.inputs, withheld)
+    return msgspec.structs.replace(body, returned=returned, withheld=names)
 
 
 def _require_classes_kept(

@@ -12,6 +12,7 @@ const ON_ARROW_MAX = 3;
 /** For each kind of evidence about columns: the words on an arrow, and those in the list. */
 const EVIDENCE = {
   withheld: ["withheld", "Withheld"],
+  lacking: ["not allowed", "Not allowed, and not in the table"],
   absent: ["checked as absent", "Not allowed, and absent when Comity checked the table"],
   unseen: ["not allowed,\nbut not checked", "Not allowed, but Comity has not seen the table's columns"],
 };

@@ -1,4 +1,4 @@
-// The first page: whether the node is healthy, what waits, what has left, what was refused, and the organization's data sets.
+// The first page: whether the node is healthy, what waits, what has left, what was refused, and the organization's exports and data sets.
 
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, grouped, list, table, time } from "./dom.js";
@@ -16,6 +16,15 @@ const HOW = {
   use: (to) => [to, "asked for a step that may have read it"],
   agent: (to) => [subject(to, "agent"), "had it opened for queries"],
   effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
+};
+
+const STATES = { undecided: "undecided", kept_personal: "kept, and personal", kept: "kept", replaced: "replaced", withheld: "withheld" };
+const KINDS = {
+  listed: "Only listed columns leave.",
+  any: "Any column leaves that is not personal.",
+  open: "It is open: any column leaves unless a rule knows it.",
+  unlisted: "Nothing leaves until its columns are listed.",
+  unplaced: "It seems to leave, and no entry says whether it does.",
 };
 
 const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
@@ -38,6 +47,14 @@ export async function overview(key) {
         rows("left", "Data that left", ["Data set", "To whom", "How", "Last"], said.left.map((each) => [each.how === "answer" ? name(each.asset) : link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data that left."),
         el("p", { class: "quiet" }, "Comity cannot see direct access to your stores, steps without rules or in audit mode, or uses by partners whose records never reach your node."),
       ),
+      said.exports.length
+        ? section(
+            "exports",
+            "Your exports",
+            rows("exports", "Exports", ["Data set", "Rule", "Columns"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry)]), said.exports_count),
+            el("p", { class: "quiet" }, "These are the columns that each step last returned, under the rules in force. Older versions may have others."),
+          )
+        : null,
       section(
         "refused",
         `Refused in the last ${said.days} days`,
@@ -71,6 +88,24 @@ function columns({ classed, guessed, columns: count }) {
   const lines = [...byClass, ...(guessed.length ? [["looks personal", guessed]] : [])];
   if (!lines.length) return el("span", { class: "quiet" }, count ? "none has a class" : "unknown: its record names no columns");
   return lines.map(([kind, names]) => el("div", {}, row(names.map(codeName), NAMED_MAX), " ", badge("marked", kind)));
+}
+
+function exportRule({ kind, is_unseen: isUnseen, own_writes: writes, review }) {
+  return [
+    el("div", {}, isUnseen && kind === "unlisted" ? "Its step returns no table. It runs only if each input is a closed export." : KINDS[kind]),
+    writes.length ? el("div", {}, badge("marked", "own writes"), " Its code seems to write or upload data itself: ", row(writes.map(codeName), NAMED_MAX), ".") : null,
+    review ? el("div", {}, "Decide with ", command(review), ".") : null,
+  ];
+}
+
+/** Each state with its columns. The names beyond the first are folded, so that none is hidden. */
+function exportColumns({ asset, coalition, columns: byState }) {
+  const lines = Object.keys(STATES).filter((state) => byState[state]).map((state) => {
+    const [first, rest] = [byState[state].slice(0, NAMED_MAX), byState[state].slice(NAMED_MAX)];
+    const label = ["undecided", "kept_personal"].includes(state) ? badge("marked", STATES[state]) : el("b", {}, STATES[state]);
+    return el("div", {}, label, " ", row(first.map(codeName)), rest.length ? folded(`export-${coalition}-${asset}-${state}`, `${rest.length} more`, row(rest.map(codeName))) : null);
+  });
+  return lines.length ? lines : el("span", { class: "quiet" }, "unknown");
 }
 
 function health({ coalitions, audit_mode: patterns }) {

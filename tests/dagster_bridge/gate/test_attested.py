@@ -306,7 +306,7 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
 
 def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
     north, _ = study(here)
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda: engine_id(Edition.THIRD))
+    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: engine_id(Edition.THIRD))
     here.found("home", [north], policy({"*/**": "internal"}))
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)

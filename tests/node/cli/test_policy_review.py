@@ -48,15 +48,17 @@ def project():
 def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
     north, file, review = project
     assert run(north, "out/wards") == ["shownAs", "ward", "days"]
-    before = file.read_text()
+    file.write_text(before := f"\ufeff{file.read_text()}")
     (undecided,) = north.comity(*review, "--check", status=1)["undecided"]
     assert [column["decision"] for column in undecided["columns"]] == ["withhold", "withhold", "keep", "keep"]
     assert "zorb" not in north.says(*review, status=1).lower()
     assert file.read_text() == before
     north.says(*review, "--yes")
     assert "# Our own names\n[column_classes]\n" in file.read_text()
+    assert file.read_text().startswith("\ufeff")
     assert run(north, "out/wards") == ["ward", "days"]
-    assert "the export's list does not have it" in north.says("why", "out/wards.shownAs")
+    assert "shownAs of north.example/out/wards is withheld" in north.says("why", "out/wards.shownAs")
+    assert "the export's list does not have it" in north.says("why", "out/wards.other")
     assert north.comity(*review, "--check")["undecided"] == []
     with pytest.raises(comity.WriteRefused, match="no entry of the policy says whether it does"):
         run(north, "to_partner")

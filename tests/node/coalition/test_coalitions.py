@@ -403,7 +403,7 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     homes: dict[str, Home], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as released:
-        released.setattr(founding, "engine_id", lambda: engine_id(Edition.FIRST))
+        released.setattr(founding, "engine_id", lambda _: engine_id(Edition.FIRST))
         file = signed_by_all(homes)
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))

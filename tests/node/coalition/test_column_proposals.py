@@ -1,9 +1,11 @@
 """The proposal of a review for each column of an export."""
 
+import pandas as pd
 import pytest
 
 from comity.node.client.column_forms import ColumnShape
 from comity.node.coalition.column_proposals import ColumnProposal, proposal_for
+from comity.steps.tables.column_shapes import shapes_in
 
 
 def decision(name, kind="text", rows=1_000, distinct=20, **more):
@@ -29,6 +31,7 @@ def decision(name, kind="text", rows=1_000, distinct=20, **more):
         ({"kind": "whole", "digits": 3, "distinct": 600}, "keep"),
         ({"kind": "whole", "digits": 7, "rows": 9, "distinct": 9}, "withhold"),
         ({"kind": "whole", "digits": 11, "distinct": 300}, "withhold"),
+        ({"kind": "whole", "digits": 10}, "withhold"),
         ({"kind": "whole", "digits": 8}, "keep"),
         ({"kind": "fraction", "distinct": 1_000}, "keep"),
         ({"kind": "time", "distinct": 1_000, "years": 6}, "keep"),
@@ -62,3 +65,23 @@ def test_a_class_withholds_any_column():
     assert proposal_for("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
         "Smoker": ColumnProposal("withhold", "it is personal")
     }
+
+
+@pytest.mark.parametrize(
+    ("name", "labels", "expected"),
+    [
+        ("x", ["Ada Byron", "Ludwig van Beethoven", "O'Neil, Jean-Luc", "unknown"], "withhold"),
+        ("city", ["New York", "Los Angeles", "San Diego"], "keep"),
+        ("x", ["Credit Card", "Bank Transfer"], "keep"),
+        ("x", ["Furniture", "Office Supplies", "Technology"], "keep"),
+        ("x", ["pickup", "12 Mill Road, Leeds"], "withhold"),
+        ("x", ["Gartenstraße 7", "Am Hang 3, 80331 München"], "withhold"),
+        ("x", ["ok", "late", "call her: 040 5544 0120"], "withhold"),
+        ("x", ["(212) 555-0147"], "withhold"),
+        ("x", ["2026-01-31 08:00", "01/02/2026 08 30", "01-02-2026", "10000-20000", "0.12345678"], "keep"),
+        ("x", ["1st class", "2-way", "Q1 2026", "18 to 24"], "keep"),
+    ],
+)
+def test_repeated_values_are_withheld_if_they_look_personal(name, labels, expected):
+    shapes = shapes_in(pd.DataFrame({name: labels * 60}))
+    assert proposal_for("shop/orders_export", shapes, ())[name].decision == expected

@@ -79,8 +79,8 @@ async def test_members_of_the_first_edition_get_a_start_for_each_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, vectors = engine_id(Edition.FIRST), vectors_digest(Edition.FIRST)
-    monkeypatch.setattr(founding, "engine_id", lambda: old)
-    monkeypatch.setattr(founding, "vectors_digest", lambda: vectors)
+    monkeypatch.setattr(founding, "engine_id", lambda _: old)
+    monkeypatch.setattr(founding, "vectors_digest", lambda _: vectors)
     async with solo(place) as house:
         begun = await start(house, await asked(house), *DAYS)
         assert len({each.start for each in (begun, *begun.also)}) == len(DAYS)

@@ -105,6 +105,7 @@ class Operations:
                 way.may_refuse
                 or kill_after
                 or not self.is_calm
+                or (rules.closed == "hasty" and "keep_personal" in run.said)
                 or (name == "files" and self.is_exchange_down)
                 or (name == "dbt_json" and "could not be seen before the run" in run.said)
             )
@@ -286,7 +287,8 @@ class Operations:
         """Both policies seal. A new marker goes through all kinds of step, a kill and a restore, and is on no disk."""
         at, oracle, marker = self.at, self.oracle, "sealedzq"
         for coalition in at.coalitions:
-            self.change_rules(Rules(pseudonym="name", listed=True, sealed=True, lines=True), coalition)
+            rules = Rules(pseudonym="name", listed=True, sealed=True, lines=True, closed="careful")
+            self.change_rules(rules, coalition)
         at.comity("node", "backup", self.place / "institute.backup", member="institute")
         self.back_up()
         people = [each | {"note": f"{marker}{each['note']}"} for each in self.given["people"]]
@@ -452,7 +454,7 @@ class Operations:
             self._recorded("made", rows, rows, self.place / "own/out/made.parquet")
         else:
             is_plain = table == "people" and statement in ("all", "named", "with")
-            may_fail = not is_plain or self.oracle.suspended or not self.is_calm
+            may_fail = not is_plain or rules.closed == "hasty" or self.oracle.suspended or not self.is_calm
             self.oracle.expect(may_fail, "plain work fails", "an agent's make", said)
 
     def pool(self):

@@ -17,6 +17,8 @@ PSEUDONYM = re.compile(r"p_[0-9a-f]{32}")
 PEOPLE = range(6)
 SPELLINGS = {"as it is": str, "in capitals": str.upper, "in small letters": str.lower}
 """How the id of a person is typed into the list of withdrawals."""
+WITHOUT_ADDRESSES = ("out/renamed", "out/renamed_before", "out/dbt_union", "out/dbt_json")
+"""The steps that read a column `email`, and return none."""
 
 
 def person(number):
@@ -44,6 +46,7 @@ class Rules:
         days: the period of the list.
         sealed: whether the people and all that is made from them are sealed.
         lines: whether the rules are lines in `policy.toml`, which mask addresses. Rules for `agents` need Cedar.
+        closed: whether exports have a list of columns: a `careful` one, or a `hasty` one that also keeps addresses.
     """
 
     email: str = ""
@@ -56,11 +59,12 @@ class Rules:
     days: int = 30
     sealed: bool = False
     lines: bool = False
+    closed: str = ""
 
     def meet(self, other):
-        return Rules(
-            self.email or other.email, self.pseudonym or other.pseudonym, self.listed or other.listed
-        )
+        closed = max(self.closed, other.closed)
+        email, pseudonym = self.email or other.email or closed, self.pseudonym or other.pseudonym
+        return Rules(email, pseudonym, self.listed or other.listed, closed=closed)
 
     def for_reading(self):
         """The rules for an agent that reads an internal table."""
@@ -158,6 +162,8 @@ class Oracle:
             self.expect(holds, f"a record is untrue about {what}", place, f"{version} of {rows}")
 
         claim(not filled & set(version.get("columns_withheld", ())), "withheld columns")
+        if "columns_unnamed" in version and place in WITHOUT_ADDRESSES:
+            claim("email" not in version["columns_withheld"], "a column that its step did not return")
         if version["columns"]:
             claim(filled <= set(version["columns"]), "columns")
             claim(version["rows"] in (len(rows), len(new)), "rows")
@@ -182,6 +188,10 @@ class Oracle:
             for version in row["versions"]:
                 released = self.versions.get(version, set()) & set(row["columns_withheld"])
                 self.expect(not released, "a report calls a released column withheld", place, row)
+                if "personal" in row["classes_left"] and version in self.versions:
+                    has_more = self.versions[version] - {"pid", "note", "code", "batch"}
+                    is_unseen = "did not see" in row["text"]
+                    self.expect(has_more or is_unseen, "a report says that a withheld class left", place, row)
 
 
 def told(findings):

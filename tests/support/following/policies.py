@@ -18,6 +18,8 @@ recipients = ["institute.example"]
 approvals = ["data-steward"]
 """
 TERMS = '[[tables]]\nname = "people"\nperson = "pid"\nkeys = { email = "text", note = "text" }\n'
+KEPT = {"careful": ["pid", "note", "code", "batch"]}
+KEPT["hasty"] = [*KEPT["careful"], "email", "email_x", "email_y", "contact", "doc"]
 AGENT = 'principal.kind == "agent"'
 
 
@@ -27,6 +29,7 @@ def write_policy(folder, rules, *, own, number):
     if rules.lines and not rules.agents:
         lines += _lines(rules)
         rules = replace(rules, email=rules.email.replace("rule", ""), pseudonym="", listed=False)
+    lines += [f"keep = {KEPT[rules.closed]}"] if rules.closed else []
     entries = [("*/out/**", "outgoing", "\n".join(lines))]
     if own:
         classed = NAMED if rules.wildcard else CLASSED
@@ -41,7 +44,9 @@ def write_policy(folder, rules, *, own, number):
     purposes += TERMS * (not own)
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
-    sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed
+    sealed = 'sealed = ["health", "outgoing", "pooled"]\n' * rules.sealed + 'closed = ["outgoing"]\n' * bool(
+        rules.closed
+    )
     (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{sealed}{assets}{purposes}')
     (folder / "policy.cedar").write_text(PERMITS + "".join(_rules(rules)))
 
