@@ -11,7 +11,7 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import compile_rules
 from comity.node.audit.rows import WITH_RETURNED
 from comity.node.audit.unicode_escapes import without_new_characters
-from comity.node.facts.exports import OUTGOING
+from comity.node.client.export_forms import OUTGOING
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Credential, Epoch, Policy

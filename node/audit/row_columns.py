@@ -33,7 +33,7 @@ def _set_withheld(row: Row, versions: Sequence[Actuation]) -> Iterator[str]:
     had = sorted({column_as_written(name) for version in versions for name in version.withheld})
     unnamed = max(filter(None, counts), default=0)
     if withheld := withheld_in_words([shortened(tuple(had))] if had else [], unnamed):
-        yield f"Withheld from the table that the step returned: {withheld}."
+        yield f"Withheld columns: {withheld}. This concerns the table that the step returned."
     if counts and None not in counts:
         row.columns_withheld = tuple(had)
     elif by_permit:

@@ -161,7 +161,7 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """For a copy, and for the versions of an export: the classes of the asset and of the columns that it has."""
 
 
-def in_words(row: Row, form: int) -> str:
+def in_words(row: Row, form: int = WITH_RETURNED) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     to = "every member" if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":

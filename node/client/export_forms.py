@@ -14,6 +14,8 @@ ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
 closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
 EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
+OUTGOING: Final = "outgoing"
+"""The data class of exports."""
 REVIEW: Final = "comity policy review"
 
 

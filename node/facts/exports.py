@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, columns_outside, read_version
 from comity.attestation.judgement.inherited_classes import unpacked
 from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.releases import class_within
-from comity.node.client.export_forms import EXPORT_KINDS, REVIEW, ExportKind, ExportTerms
+from comity.node.client.export_forms import EXPORT_KINDS, OUTGOING, REVIEW, ExportKind, ExportTerms
 from comity.node.client.export_signs import sign_of_leaving
 from comity.node.client.forms import PermittedOutput
 from comity.node.core.core import CoalitionCore
@@ -24,8 +23,6 @@ from comity.protocol.deciding.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.writing.spelling import assets_as_written, column_as_written
 from comity.protocol.writing.verified import VerifiedRecord
-
-OUTGOING: Final = "outgoing"
 
 
 def kind_in(governance: Governance, asset: str) -> ExportKind | None:

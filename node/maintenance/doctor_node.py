@@ -359,10 +359,10 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
 def exports(examined: Examination) -> Iterator[DoctorFinding]:
     """Name the closed exports with undecided columns, and the assets with personal columns that nothing reads."""
     if not examined.runs:
+        yield not_tried("exports", _DOWN)
         return
-    client = _client(examined)
     try:
-        listed = client.exports()
+        listed = _client(examined).exports()
     except NodeError as exc:
         yield not_tried("exports", f"the exports are not known: {exc}")
         return

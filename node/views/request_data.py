@@ -154,12 +154,13 @@ def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
             yield from _columns(part, "" if is_known else " that it may have")
 
 
-def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
+def _columns(some: Sequence[Data], perhaps: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
     of_class: defaultdict[str, list[str]] = defaultdict(list)
-    replaced, guessed, most = dict[str, bool](), list[str](), words.NAMED_MAX
+    replaced, guessed = dict[str, bool](), list[str]()
+    is_one_output = len({data.asset for data in some}) == 1 and some[0].limit == _ONLY_THESE
+    most = LISTED_MAX if is_one_output else words.NAMED_MAX
     for data in some:
-        most = LISTED_MAX if data.limit == _ONLY_THESE else most
         unclassed = {column_as_written(column): column for column, name in data.columns if not name}
         guessed += (unclassed[column] for column in looking_personal(data.asset, unclassed))
         for column, name in data.columns:

@@ -385,8 +385,8 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
         (project / "people.csv").write_text(",".join(header) + "\na,b,c,1\n")
         assert job.execute_in_process().success
         assert seen.pop() == (header, kept)
-    # A record names only those withheld columns that an input is known to have.
-    assert '"columns_withheld": ["email"]' in json.dumps(
+    # A record names the withheld columns that an input has, or whose class the permit withholds.
+    assert '"columns_withheld": ["WorkPhone2", "email"]' in json.dumps(
         comity("lineage", "show", "partner_export", "--json").json
     )
 

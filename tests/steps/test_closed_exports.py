@@ -151,7 +151,7 @@ def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
     assert (version["columns_withheld"], version["columns_not_allowed"]) == (["holder"], ["email"])
     rows = report_rows(node, tmp_path / "report")
     assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
-    assert "Withheld from the table that the step returned: holder." in rows["open"]["text"]
+    assert "Withheld columns: holder. This concerns the table that the step returned." in rows["open"]["text"]
     assert "ithheld" not in rows["narrow"]["text"]
 
 

@@ -13,6 +13,7 @@ import comity
 import command_line
 from agents import agent, serving
 from comity.node.cli.membership.invitation_rules import Founding
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.cedar_patterns import _possibly, _surely
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
@@ -464,9 +465,11 @@ def test_the_commands_have_the_words_of_the_manual(north):
 @pytest.mark.quick
 def test_a_project_gets_the_rules_of_its_invitation_and_of_outputs_in_variables():
     founding = Founding.of("study", ["export"], "research", [], None)
-    assert founding.keep_files() is None
+    founding.keep_files(SigningOptions())
+    assert not Path("comity/study").exists()
     write()
-    assert read_policy(founding.keep_files()).policy.assets[0].pattern == "*/export"
+    founding.keep_files(SigningOptions())
+    assert read_policy(Path("comity/study/policy.toml")).policy.assets[0].pattern == "*/export"
     Path("job.py").write_text('out = comity.Asset("export")\nwith comity.step(outputs=[out]):\n    pass')
     assert [table.asset for table in scripted_tables(Path())] == ["export"]
 

@@ -89,6 +89,7 @@ async def make(
     media_type: str = "text/csv",
     *,
     copies: bool = False,
+    withheld: list[str] | None = None,
 ) -> str:
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
@@ -105,6 +106,7 @@ async def make(
         rows=1,
         columns=output.columns,
         salted=output.asset in answer.salted,
+        columns_withheld=withheld,
     )
     made = await house.ask(lambda client: client.actuate(form))
     return made.sidecar
@@ -115,7 +117,7 @@ async def released(house: RunningHouse) -> str:
     await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
     answer = await submit(house, step("released", "patients", purpose="survival_study"))
     assert answer.outcome == "restrict", answer
-    return await make(house, answer, b"released")
+    return await make(house, answer, b"released", withheld=["inst", "age", "meal_cal"])
 
 
 WAYS_FOR_CARE = (Purpose("care", ways=("dry_run", "staged")), Purpose("survival_study"))

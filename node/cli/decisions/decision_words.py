@@ -51,12 +51,13 @@ def say_decided(
     elsewhere = f"{lost} not held here" if lost else ""
     named_votes = ", ".join(filter(None, (voters, elsewhere)))
     out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
-    checked = {version["asset"] for version in written if version.get("enforcement") == "checked"}
+    counted = (version for version in written if "columns_unnamed" in version)
+    had_all = {version["asset"] for version in counted if not version.get("columns_not_allowed")}
     if decided["outputs"]:
         out.print("  the permit says:")
     for output in decided["outputs"]:
         slot = slot_of(output["asset"], output["partition"])
-        beyond = "not allowed" if has_failed or output["asset"] in checked else "withheld"
+        beyond = "withheld" if output["asset"] in had_all and not has_failed else "not allowed"
         out.print(f"    {output['mode']} {slot}: {columns_of(output, asked, beyond)}")
     causes: dict[str, tuple[str, Term, set[str]]] = {}
     judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]

@@ -20,7 +20,7 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.client import NodeError
 from comity.node.client.column_forms import ColumnShape
-from comity.node.client.export_forms import REVIEW, ExportColumn, Exports, ExportState
+from comity.node.client.export_forms import OUTGOING, REVIEW, ExportColumn, Exports, ExportState
 from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.client.problems import first_of
 from comity.node.coalition.coalition_file import CoalitionFile
@@ -38,7 +38,6 @@ from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.writing.spelling import assets_as_written
 
-OUTGOING: Final = "outgoing"
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")

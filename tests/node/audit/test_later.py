@@ -92,7 +92,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
     hidden = signed_again(place / "all", house, "decisions.jsonl", line, "")
     assert "leaves out a row" in comity("verify", hidden, status=1).errors
-    relabelled = signed_again(place / "all", house, "statement.json", '"v": 5', '"v": 1')
+    relabelled = signed_again(place / "all", house, "statement.json", '"v": 6', '"v": 1')
     assert "has not the fields of its form" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:

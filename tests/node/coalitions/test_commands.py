@@ -159,7 +159,7 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     assert first.startswith(f"{NORTH}/released was written without the columns email, ward: the rule ")
     assert second == "== home =="
     said = north.says("why", "released", "--column", "email")
-    assert said.startswith(f"The column email of {NORTH}/released is withheld: the rule ")
+    assert said.startswith(f"The permit for {NORTH}/released does not allow the column email: the rule ")
     assert "no rule drops it" not in said
 
 

@@ -93,17 +93,20 @@ async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, h
 
     north = houses[NORTH]
     await enter(screen, north, "reader")
-    for words, media_type, columns in (
-        ("withheld", engine_type("duckdb", is_applied=True), ["time"]),
-        ("checked as absent", engine_type("duckdb", is_applied=False), ["time"]),
-        ("not allowed,\nbut not checked", "text/csv", []),
+    for words, media_type, columns, withheld in (
+        ("withheld", engine_type("duckdb", is_applied=True), ["time"], ["age"]),
+        ("not allowed", "text/csv", ["time"], []),
+        ("checked as absent", engine_type("duckdb", is_applied=False), ["time"], None),
+        ("not allowed,\nbut not checked", "text/csv", [], None),
     ):
         output = OutputForm("released", columns=["age", "time"], media_type=media_type)
         answer = await submit(
-            north, step("released", run=words[:3], outputs=[output], purpose="survival_study")
+            north, step("released", run=str(len(words)), outputs=[output], purpose="survival_study")
         )
         answer = replace(answer, outputs=[replace(answer.outputs[0], columns=columns)])
-        version = decode_sidecar(b64decode(await make(north, answer, b"x", media_type))).actuation
+        version = decode_sidecar(
+            b64decode(await make(north, answer, b"x", media_type, withheld=withheld))
+        ).actuation
         assert f"\n{words}\nage\n" in await screen.do(partial(arrow, version=version.hex()))
 
 

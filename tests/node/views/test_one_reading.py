@@ -68,7 +68,7 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
         outputs = [OutputForm("export", columns=declared)]
         answer = await submit(house, step("export", "patients", outputs=outputs, purpose="care"))
-        await make(house, answer, b"without names")
+        await make(house, answer, b"without names", withheld=["name"])
         await run(house, "approve", answer.intent, *officer, "--yes")
         await asked_again(house, services[0], answer.intent)
 

@@ -71,10 +71,10 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
         await house.ask(lambda client: client.start(StartForm(answer.intent, "out/a")))
         assert "its step has started, but no write is recorded" in await first(house, "out/a")
         written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
-        await make(house, replace(answer, outputs=[written]), b"a")
+        await make(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
         line = f"out/a was written without the column email: {BECAUSE}"
         lines = await why(house, "out/a")
-        assert (lines[0], len(lines)) == (line, 8)
+        assert (lines[0], len(lines)) == (line, 9)
         assert await first(house, answer.intent) == line
         assert (
             await first(house, "run-1")
@@ -104,7 +104,7 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
             house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
         )
         assert (await why(house, "out/b.contact"))[:2] == [
-            f"The column contact of out/b is withheld: {BECAUSE}",
+            f"The permit for out/b does not allow the column contact: {BECAUSE} The table was written without it.",
             "  It has the class personal, from the column email of patients.",
         ]
 

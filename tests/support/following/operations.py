@@ -388,7 +388,8 @@ class Operations:
     def end_period(self):
         """Somebody withdraws under a period of 0 days. The copy goes by itself, and the own file by the command."""
         oracle, own = self.oracle, self.place / "own/out/files.parquet"
-        self.change_rules(replace(oracle.own, listed=True, approval=False, days=0))
+        closed = oracle.own.closed and "careful"
+        self.change_rules(replace(oracle.own, listed=True, approval=False, days=0, closed=closed))
         self.change_list(set(), next(iter(SPELLINGS)))
         self.make("files")
         self.change_list(set(PEOPLE), next(iter(SPELLINGS)))
