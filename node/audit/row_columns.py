@@ -30,7 +30,8 @@ def _set_withheld(row: Row, versions: Sequence[Actuation]) -> Iterator[str]:
     """A row has the columns of its permit, unless the record of each version says which ones its table had."""
     by_permit = row.columns_withheld
     counts = [enforced(version, [])[1].get("columns_unnamed") for version in versions]
-    had = sorted({column_as_written(name) for version in versions for name in version.withheld})
+    names = {column_as_written(name) for version in versions for name in version.withheld}
+    had = [name for name in dict.fromkeys((*by_permit, *sorted(names))) if name in names]
     unnamed = max(filter(None, counts), default=0)
     if withheld := withheld_in_words([shortened(tuple(had))] if had else [], unnamed):
         yield f"Withheld columns: {withheld}. This concerns the table that the step returned."

@@ -42,6 +42,7 @@ class Writer:
         self, folder: Path, audit: Audit, store: History, past: PastGovernance, bundler: Bundler
     ) -> None:
         self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
+        past.form = audit.v
         self.tally = Tally(audit.question, audit.v)
         self._batch: list[tuple[Matter, list[Row], list[bytes]]] = []
         self._targets: dict[bytes, None] = {}

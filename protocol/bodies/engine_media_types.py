@@ -68,7 +68,8 @@ def enforced(version: Actuation, beyond: list[str]) -> tuple[list[str], Enforced
     had = set(map(folded, version.withheld))
     how["columns_not_allowed"] = [name for name in beyond if folded(name) not in had]
     how["columns_unnamed"] = max(0, version.returned - len(version.content.columns) - len(version.withheld))
-    return list(version.withheld), how
+    places = {folded(name): place for place, name in enumerate(beyond)}
+    return sorted(version.withheld, key=lambda name: places.get(folded(name), len(places))), how
 
 
 def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforced]:

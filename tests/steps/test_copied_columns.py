@@ -467,7 +467,7 @@ def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, mon
         copy("out/sealed", "own/opened")
         assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
         north.says("audit", "--out", "report")
-        for words in ("Withheld columns: contact, email.", "contact as a copy of email"):
+        for words in ("Withheld columns: contact.", "contact as a copy of email"):
             assert words in Path("report/decisions.jsonl").read_text()
         command_line.comity("verify", "report", "--roots", "report/roots.toml")
 

@@ -134,8 +134,8 @@ def _of_two_days(place):
         yield "subtree", "the root of a subtree", edited("statement.json", subtree[2], "0" * 64), {}
         yield (
             "form",
-            "the statement claims form 4",
-            signed_again(days.whole, node, "statement.json", f'"v": {FORM}', '"v": 4'),
+            "the statement claims the form before",
+            signed_again(days.whole, node, "statement.json", f'"v": {FORM}', f'"v": {FORM - 1}'),
             {},
         )
         period = ("--since", days.since)

@@ -129,9 +129,12 @@ def test_text_of_the_statement_is_marked(reports):
 
 
 @pytest.mark.slow
-def test_an_earlier_form_is_no_escape(reports):
+def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
     north, report = reports
-    folder = signed_again(report, north, "statement.json", '"v": 6', '"v": 4')
+    with monkeypatch.context() as patched:
+        patched.setattr("comity.node.audit.statement.FORM", 5)
+        comity("audit", "--home", north.home.path, "--out", place / "fifth")
+    folder = signed_again(place / "fifth", north, "statement.json", '"v": 5', '"v": 4')
     folder = signed_again(folder, north, "report.html", "was refused", "was welcome")
     first, second, *_ = comity("verify", folder).output.splitlines()
     assert first.startswith("The page is unchecked")

@@ -330,7 +330,7 @@ async def test_short_ids_work_wherever_an_id_is_taken(place, house):
     assert (await told(house, "lineage", "show", lineage["target"][:16])) == lineage
     assert "restrict: permit" in (await run(house, "lineage", "show", "released")).output
     assert "withheld columns: inst, time" not in (await run(house, "lineage", "show", "released")).output
-    assert "the permit withholds the columns: " in (await run(house, "lineage", "show", "released")).output
+    assert "withheld columns: " in (await run(house, "lineage", "show", "released")).output
     (first, *_) = lineage["actuations"]
     for name in ("permit", "intent", "actuation"):
         said = await told(house, "record", "show", first[name][:12])

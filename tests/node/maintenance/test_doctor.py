@@ -89,6 +89,7 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
         "log",
         "credentials",
         "owner_policy",
+        "exports",
     }
 
 

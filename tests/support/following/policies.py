@@ -35,7 +35,7 @@ def write_policy(folder, rules, *, own, number):
         classed = NAMED if rules.wildcard else CLASSED
         entries += [("*/people", "health", classed), ("*/seed", "health", classed), ("*/**", "internal", "")]
     else:
-        entries += [("*/pooled", "pooled", ""), ("*/up/*", "pooled", "")]
+        entries += [("*/pooled", "pooled", ""), ("*/up/*", "pooled", 'keep = ["*"]' * bool(rules.closed))]
     assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
     purposes = "".join(f'[[purposes]]\nname = "{name}"\n' for name in ("research", f"other_{number}"))
     purposes += (
