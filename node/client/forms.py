@@ -299,7 +299,8 @@ class PermittedOutput:
         if self.withheld_keys:
             return names_without(names, bytes.fromhex(self.withheld_keys), self.exempt)
         listed = set(self.columns)
-        return [name for name in names if name in listed or (self.all_columns and not listed)]
+        takes_any = self.all_columns or (self.export is not None and self.export.kind == "any")
+        return [name for name in names if name in listed or (takes_any and not listed)]
 
     def columns_to_describe(self, names: list[str]) -> list[str]:
         """The columns of an export that nobody has decided on, and whose shape the node lacks."""

@@ -469,6 +469,14 @@ def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
 
 
 @pytest.mark.slow
+def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
+    with running_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
+        assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]
+        with pytest.raises(comity.WriteRefused, match="`email` has 60 e-mail addresses"):
+            write(north, "out", PEOPLE)
+
+
+@pytest.mark.slow
 def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
     with running_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
         with pytest.raises(
