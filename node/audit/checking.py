@@ -118,8 +118,8 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
         raise wrong(f"{CSV} has other rows than {LINES}, {_difference(folder / CSV, derived)}")
     if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
         # Another program might read a repeated key in another way.
-        derived = (json_line(audit, row) for row in rows_in(folder))
-        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, derived)}")
+        spelled = (json_line(audit, row) for row in rows_in(folder))
+        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, spelled)}")
     if tally.totals() != audit.totals:
         raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
     if verdict is None or not audit.is_derived:

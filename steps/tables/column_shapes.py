@@ -116,7 +116,7 @@ def shape_of(name: str, sample: Any, known: ShapeType | None = None) -> ColumnSh
         distinct, unique = len(set(map(repr, cells.to_pylist()))), cells[:0]
     if kind == "time":
         return ColumnShape(name, kind, len(cells), distinct, years=_years(cells))
-    labels = unique.to_pylist() if kind == "text" and distinct <= LABELS_MAX else []
+    labels: list[object] = unique.to_pylist() if kind == "text" and distinct <= LABELS_MAX else []
     resembles = resemblance([label[:_LABEL_CHARS_MAX] for label in labels if isinstance(label, str)])
     return ColumnShape(name, kind, len(cells), distinct, contact=kind_in([cells]) or "", resembles=resembles)
 
