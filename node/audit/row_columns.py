@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row, shortened
 from comity.node.store.history import Stored
-from comity.protocol.bodies.engine_media_types import enforced, withheld_in_words
+from comity.protocol.bodies.engine_media_types import AS_VIEW, VIEW_SEEN, enforced, withheld_in_words
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, ClassedColumns, exempting_key, keys_of
 from comity.protocol.writing.spelling import column_as_written
@@ -16,6 +16,8 @@ from comity.protocol.writing.spelling import column_as_written
 def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence[Stored]) -> list[str]:
     """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
     sentences = list(_set_withheld(row, [version.body for version in versions]))
+    if any(AS_VIEW in version.body.content.media_type for version in versions):
+        sentences.append(VIEW_SEEN)
     if not versions or not past.is_export(epoch, versions[0].body.asset):
         return sentences
     row.classes_left = tuple(

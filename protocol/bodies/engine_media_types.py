@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 ENGINE_TABLE: Final = "application/vnd.comity.engine-table.v1"
 _APPLIED: Final = "; permit=applied"
 _CHECKED: Final = "; permit=checked"
+AS_VIEW: Final = "; view=when-built"
+"""Follows the media type of an export that is a view. Its later rows are not searched."""
+VIEW_SEEN: Final = "It is a view, and Comity searched its rows only when it was built."
 
 
 def engine_type(dialect: str, *, is_applied: bool) -> str:
@@ -63,6 +66,8 @@ def enforced(version: Actuation, beyond: list[str]) -> tuple[list[str], Enforced
         beyond: the columns that its permit does not allow. They count as withheld if the record says no more.
     """
     withheld, how = enforced_on(version.content, beyond)
+    if AS_VIEW in version.content.media_type:
+        how["seen"] = f"{how.get('seen', '')} {VIEW_SEEN}".lstrip()
     if not version.returned or is_only_checked(version.content.media_type):
         return withheld, how
     had = set(map(folded, version.withheld))

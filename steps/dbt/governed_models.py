@@ -15,6 +15,7 @@ from typing import Any
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.bodies.engine_media_types import AS_VIEW
 from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import require_clean_query, returned_by_model
@@ -155,6 +156,8 @@ class HeldModels:
                 content = relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
         if excess:
             raise self._refuse(model, excess, _take_out_of_use(model, permitted))
+        if content.media_type and is_searched(permitted) and model.materialized.endswith("view"):
+            content = replace(content, media_type=content.media_type + AS_VIEW)
         withheld = self._withheld[model.id]
         self._write(
             BuiltModel(

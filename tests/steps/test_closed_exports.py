@@ -574,3 +574,5 @@ def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_persona
         made = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
         assert (result.success, made) == (False, {"given", "wards"})
         assert "`mask`, `keep_personal` or `plain`" in north.says("why", "only_personal")
+        assert "only when it was built" in north.says("why", "wards")
+        assert "only when it was built" not in north.says("why", "given")
