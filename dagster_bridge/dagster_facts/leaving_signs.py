@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any, Final
 
@@ -45,8 +46,20 @@ def dbt_folder(metadata: Mapping[str, Any]) -> str:
     return "/".join(PurePosixPath(model.get("original_file_path") or "").parts[:-1])
 
 
-def last_assets(definitions: dg.Definitions) -> dict[dg.AssetKey, str]:
-    """The assets that no other asset reads, each with the key of its IO manager if others may read there."""
+@dataclass(frozen=True, slots=True)
+class WeakSigns:
+    """The facts of a project that only make a step warn.
+
+    Attributes:
+        unread: the assets that no other asset reads. A file that such an asset writes is for somebody else.
+        managers: by asset, the key of its IO manager if others may read there.
+    """
+
+    unread: frozenset[dg.AssetKey] = frozenset()
+    managers: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str])
+
+
+def weak_signs(definitions: dg.Definitions) -> WeakSigns:
     shared: Mapping[str, Any] = definitions.resources or {}
     stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
     for assets in assets_defs_of(definitions):
@@ -55,9 +68,8 @@ def last_assets(definitions: dg.Definitions) -> dict[dg.AssetKey, str]:
             name = assets.get_io_manager_key_for_asset_key(key)
             stores[key] = store_words(name, assets.resource_defs.get(name, shared.get(name)))
     elsewhere = managers_elsewhere(list(stores.values()))
-    return {
-        key: "".join(elsewhere.intersection(store[:1])) for key, store in stores.items() if key not in read
-    }
+    managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
+    return WeakSigns(frozenset(stores.keys() - read), managers)
 
 
 def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:

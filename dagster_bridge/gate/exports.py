@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
@@ -15,6 +15,7 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext, function_of
+from comity.dagster_bridge.dagster_facts.leaving_signs import WeakSigns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.dbt_models import DbtModels
@@ -49,9 +50,7 @@ def send_if_unseen(
             step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
 
 
-def warn_of_own_writes(
-    step: GovernedStep, context: StepExecutionContext, last_assets: Mapping[dg.AssetKey, str]
-) -> None:
+def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: WeakSigns) -> None:
     """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
     scan = cache(partial(own_writes, function_of(context.op_def)))
     for origin in origins_of(context) if step.dbt is None else ():
@@ -59,7 +58,8 @@ def warn_of_own_writes(
         if under_permit is None:
             continue
         if under_permit.permitted.export is None:
-            step.exports.warn_if_sent(under_permit.permitted, scan, last_assets.get(origin.key))
+            manager, is_unread = signs.managers.get(origin.key, ""), origin.key in signs.unread
+            step.exports.warn_if_sent(under_permit.permitted, scan, manager, is_unread=is_unread)
         elif not issubclass(origin.kind(), NO_ROWS):
             step.exports.warn_of_own_writes(under_permit.permitted, scan)
 

@@ -36,6 +36,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     gate_of,
     ops_of,
 )
+from comity.dagster_bridge.dagster_facts.leaving_signs import WeakSigns
 from comity.dagster_bridge.dagster_facts.pooling_ops import pools
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
@@ -124,8 +125,7 @@ class GateOptions:
     unseen: frozenset[str] = field(default=frozenset(), compare=False)
     """The assets whose declared columns Comity cannot check."""
     sources: Sources = field(default_factory=Sources, compare=False)
-    last_assets: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str], compare=False)
-    """As `leaving_signs.last_assets` gives them."""
+    weak_signs: WeakSigns = field(default_factory=WeakSigns, compare=False)
 
 
 class _Attempt(NamedTuple):
@@ -182,7 +182,7 @@ class Gate:
             step.begin(context)
             if step.has_permit:
                 note_inputs_of_graph(step, context)
-                warn_of_own_writes(step, context, self.options.last_assets)
+                warn_of_own_writes(step, context, self.options.weak_signs)
         elif in_test():
             say_ungoverned(context)
         return WatchedResults(context, step, self.names)

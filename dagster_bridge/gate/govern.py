@@ -25,7 +25,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     place_step_gates,
     remove_gate,
 )
-from comity.dagster_bridge.dagster_facts.leaving_signs import last_assets
+from comity.dagster_bridge.dagster_facts.leaving_signs import weak_signs
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.reversibility import KeepsVersions, stores_of
@@ -125,7 +125,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
         unseen=frozenset(unseen_assets(definitions, data or {})),
         sources=sources_of(definitions, entry) if entry is not None else {},
-        last_assets=last_assets(definitions),
+        weak_signs=weak_signs(definitions),
     )
     _place_gates(definitions, gate := Gate(options))
     return _with_sensors(definitions, gate)

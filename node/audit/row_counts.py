@@ -64,4 +64,6 @@ class Tally:
 
 
 def _value(row: Row, name: str) -> str:
+    if name == "recipient" and row.classes_left:
+        return row.recipient or "not recorded"
     return row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))

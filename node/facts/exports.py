@@ -123,7 +123,13 @@ def _personal_columns(permitted: PermittedClass, governance: Governance) -> dict
         key: label[1] for label, keys in sorted(classed.items()) if label[0] == PERSONAL for key in keys
     }
     own = classed[PERSONAL, permitted.group.asset]
-    withheld = columns_outside(permitted.claim.extent, permitted.group.columns)
+    group, lines = permitted.group, list(map(lines_of, governance.exports_for(permitted.group.asset)))
+    # Another coalition may withhold a column that a line lets leave.
+    withheld = [
+        name
+        for name in columns_outside(permitted.claim.extent, group.columns)
+        if not all(line.decides(name, [PERSONAL], group.column_notes) for line in lines)
+    ]
     return {
         column_as_written(name): "" if column_key(name) in own else origins[column_key(name)]
         for name in withheld

@@ -1,4 +1,4 @@
-"""Lists for the web page the data that left lately: copies, answers, partners' uses, agents' queries and effects.
+"""Lists for the web page the data that left lately: exports, copies, answers, partners' uses, agents' queries, effects.
 
 It knows only what records tell. Functions of the core.
 The page asks again after each change, so each record is read only once after the start of the node. It is read without
@@ -13,6 +13,8 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
+from comity.attestation.policy.releases import class_within
+from comity.node.client.export_forms import OUTGOING
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import FiledRecord, filed_of
 from comity.node.views.uses import in_portions, may_have_run
@@ -20,17 +22,17 @@ from comity.protocol.bodies.execution import Actuation, Intent, Observation, Sta
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
-from comity.protocol.pooling.records import is_answer
+from comity.protocol.pooling.records import is_answer, is_for_questions
 
 PORTION: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""
 
 
 class Exit(NamedTuple):
-    """One way on which an asset has left. `to` is a member or an agent; empty for an external effect."""
+    """One way on which an asset has left. `to` is a member or an agent; empty for an export or an effect."""
 
     asset: str
-    how: Literal["copy", "answer", "use", "agent", "effect"]
+    how: Literal["export", "copy", "answer", "use", "agent", "effect"]
     to: str
 
 
@@ -38,7 +40,7 @@ class Outflow:
     """The exits of one coalition."""
 
     def __init__(self) -> None:
-        self._read = {"intent": 0, "observation": 0}
+        self._read = {"intent": 0, "observation": 0, "actuation": 0}
         """By kind: the place of the last record that was read."""
         self._signs = defaultdict[Exit, list[tuple[int, int, str]]](list)
         """The records that may show an exit, each with its time, its place, and the output that has to begin."""
@@ -74,6 +76,8 @@ class Outflow:
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
                 to = str(body.parameters.get(MEMBER, ""))
                 exits = {(_exit_of_copy(_own_asset(core, version), to), "") for version in header.subject}
+        elif row.kind == "actuation":
+            exits = {(Exit(_export_in(row), "export", ""), "")} if is_own else exits
         elif (asked := row.read(Intent)) is not None and is_own:
             exits = set(_own_exits(asked))
         elif asked is not None:
@@ -87,6 +91,19 @@ class Outflow:
         for way, output in exits:
             if way.asset:
                 self._signs[way].append((row.at, row.place, output))
+
+
+def _export_in(row: FiledRecord) -> str:
+    """The asset of a record if that is a version of an export, and no preview; else empty."""
+    header = row.read_header()
+    if header is None or header.governance is None or header.outcome != "promoted":
+        return ""
+    if header.realm.startswith("preview/"):
+        return ""
+    if not any(class_within(name, OUTGOING) for name in header.governance.data_classes):
+        return ""
+    version = row.read(Actuation)
+    return "" if version is None or is_for_questions(version.asset) else version.asset
 
 
 def _exit_of_copy(asset: str, to: str) -> Exit:
@@ -112,9 +129,9 @@ def _own_asset(core: CoalitionCore, version: bytes) -> str:
 
 
 def _exit_time(core: CoalitionCore, row: FiledRecord, output: str) -> int:
-    """The time of a copy, of the start of an own output, or of a partner's request that may have run; else 0."""
+    """The time of a copy or an export, of the start of an own output, or of a partner's request that may have run."""
     if not output:
-        return row.at if row.kind == "observation" or may_have_run(core, row) else 0
+        return row.at if row.kind != "intent" or may_have_run(core, row) else 0
     permits = (filed.id for filed in core.store.filed(row.id) if filed.kind == "permit")
     rows = (e for permit in permits for some in in_portions(partial(core.store.filed, permit)) for e in some)
     starts = ((e.at, e.read(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))

@@ -174,6 +174,8 @@ def _duties(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_wa
         return [unknown if is_waiting else "Your node knows no permit to make it."]
     terms = (term for permit in permits for term in permit.claim.obligations)
     duties = [obligation_form(term).message or words.name(term.code) for term in terms]
+    if any(permit.group.listed and permit.group.columns for permit in permits):
+        duties.insert(0, "leave out each column that the export's list does not have")
     if withheld:
         duties.insert(0, f"leave out {words.columns(withheld)}")
     must, nothing = ("would have to", "Nothing would be") if is_waiting else ("has to", "Nothing has to be")

@@ -125,6 +125,8 @@ def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data
     own = [term for _, permit in permits for term in permit.claim.obligations]
     if withheld := columns_withheld(permits, read):
         yield f"The step had to leave out {words.columns(withheld)}."
+    if any(permit.group.listed and permit.group.columns for _, permit in permits):
+        yield "The step had to leave out each column that the export's list does not have."
     terms = [term for _, twin in records if (state := twin.header.governance) for term in state.restrictions]
     for term in terms:
         step = "The step" if term in own else "An earlier step"

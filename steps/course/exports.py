@@ -96,26 +96,29 @@ class StepExports:
             self._client.warn(
                 f"the code of {name_of(output)} seems to write or upload data itself: {places}."
                 " Comity restricts only the table that the step returns, so such a file keeps all columns. Move the"
-                f" call into a second asset that reads {name_of(output)}. If it sends none of these data, add"
-                f" `{line}` to the entry."
+                f" call into a second `outgoing` asset that reads {name_of(output)}. If it sends none of these data,"
+                f" add `{line}` to the entry."
             )
 
     def warn_if_sent(
-        self, output: PermittedOutput, scan: Callable[[], Sequence[OwnWrite]], manager: str | None = None
+        self,
+        output: PermittedOutput,
+        scan: Callable[[], Sequence[OwnWrite]],
+        manager: str = "",
+        *,
+        is_unread: bool = False,
     ) -> None:
         """Under a closed policy, warn if an asset that is no export seems to send its data somewhere.
 
         Args:
-            manager: None if a later step may read the asset, and so its files. Then only uploads count. Otherwise the
-                key of its IO manager if that writes to another service, or an empty text.
+            manager: the key of its IO manager, if others may read there.
+            is_unread: whether no other asset reads it. Otherwise its files may be for that one, and only uploads count.
         """
         if output.export is not None or output.asset in self._own_writes:
             return
         if not any(policy.get("closed") for policy in self._policies):
             return
-        writes = [
-            _place_of(write) for write in scan() if manager is not None or write.call.startswith(_UPLOADS)
-        ]
+        writes = [_place_of(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)]
         places, line = self._unaccepted(
             output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
         )

@@ -89,7 +89,7 @@ def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: 
     stated = "; ".join(f"the kept column `{name}` {reasons[name]}" for name in names)
     listed = f"[{', '.join(map(quote, names))}]"
     text = (
-        f"{stated}. Remove {'it' if len(names) == 1 else 'them'} from `keep`, or add one line to the entry of"
+        f"{stated}. Remove {'it' if len(names) == 1 else 'them'} from `keep`, or extend or add one line in the entry of"
         f" {name_of(permitted)}: `mask = {listed}` for another form (or `pseudonymize`, `generalize`),"
         f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
         f" personal.{more} Then run `comity policy publish`"

@@ -152,6 +152,7 @@ def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
     rows = report_rows(node, tmp_path / "report")
     assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
     assert "Withheld columns: holder. This concerns the table that the step returned." in rows["open"]["text"]
+    assert ("personal" in rows["open"]["classes"], rows["open"]["classes_left"]) == (True, ["outgoing"])
     assert "ithheld" not in rows["narrow"]["text"]
 
 
@@ -181,15 +182,17 @@ def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
     recipients = (tmp_path / "report/report.html").read_text().split("30(1)(d)")[1].split("30(1)(e)")[0]
     assert f"<td>{NORTH}/masked</td><td>outgoing</td>" in recipients
     assert "staged" not in recipients
+    assert "<td>not recorded</td>" in recipients
 
 
 def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
-    def written(asset):
+    def written(asset, label="Data written"):
         facts = node.reader().intent(node.step(asset, "people").intent)["facts"]
-        return str(next(fact["lines"] for fact in facts if fact["label"] == "Data written"))
+        return str(next(fact["lines"] for fact in facts if fact["label"] == label))
 
     assert "only these columns" in written("long_list")
     assert all(name in written("long_list") for name in MANY)
+    assert "leave out each column that the export's" in written("long_list", "Withheld or replaced")
     assert "the step can add further columns" in written("open")
     assert "Comity stores no column of it" in written("shipped/none")
 
@@ -384,6 +387,8 @@ class S3Files(dg.ConfigurableIOManager):
         pass
 
     def load_input(self, context):
+        if context.asset_key.path == ["copied"]:
+            return PEOPLE
         raise FileNotFoundError
 
 
@@ -397,8 +402,8 @@ def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_el
         return PEOPLE
 
     @dg.asset
-    def sheet(between: pd.DataFrame) -> None:
-        between.to_csv(tmp_path / "sheet.csv")
+    def sheet(copied: pd.DataFrame) -> None:
+        copied.to_csv(tmp_path / "sheet.csv")
 
     @dg.asset(io_manager_key="bucket")
     def copied(between: pd.DataFrame) -> pd.DataFrame:
@@ -506,18 +511,21 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path):
     with studies() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {
+            "narrower": keeping("id", more='keep_personal = ["holder"]'),
             "shared": keeping("ID", "ward", "email", more='keep_personal = ["holder"]'),
             "**": "internal",
         }
         here.found("home", [north], closed(at_home), PERSONAL_RULE)
         lines = 'keep_personal = ["holder"]'
         in_study = {
+            "narrower": keeping("id"),
             "shared": keeping("id", more=lines),
             "result": keeping("id", "holder", more='plain = ["holder"]'),
         }
         here.found("study", [north, institute], closed(in_study), PERSONAL_RULE)
         write(north, "people", PEOPLE.drop(columns="email"))
         assert list(make(north, "shared", "people")) == ["id", "holder"]
+        assert list(make(north, "narrower", "people")) == ["id"]
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]
         (tmp_path / "own.cedar").write_text(BASE_RULES + PERSONAL_RULE)
         north.comity(

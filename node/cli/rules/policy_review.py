@@ -255,7 +255,9 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
     if undecided:
         out.print(f"Undecided: {first_of(undecided)}. A closed export withholds its undecided columns.")
     else:
-        out.print("All columns of the exports that have run are decided.")
+        out.print(
+            "All columns of the exports that have run are decided. A run warns if another asset seems to send data."
+        )
 
 
 def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bool) -> None:
@@ -310,7 +312,7 @@ def _change(review: _Review, answer: str) -> str:
     if decision == "keep" and personal:
         return f"The class personal would stop {first_of(personal)}. Choose mask, keep_personal or plain."
     for column in chosen:
-        column.decision, column.reason = decision, "your choice"
+        column.decision, column.reason = decision, "it leaves empty" if decision == "mask" else "your choice"
     return ""
 
 

@@ -11,6 +11,7 @@ import { badge, because } from "./words.js";
 const OPEN_MAX = 8; // rows of a table before the folded ones
 const NAMED_MAX = 8;
 const HOW = {
+  export: () => ["Not recorded", "it was written as an export"],
   copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
   answer: (to) => [to, "got answers to its questions"],
   use: (to) => [to, "asked for a step that may have read it"],
@@ -52,7 +53,7 @@ export async function overview(key) {
             "exports",
             "Your exports",
             rows("exports", "Exports", ["Data set", "Rule", "Columns"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry)]), said.exports_count),
-            el("p", { class: "quiet" }, "These are the columns that each step last returned, under the rules in force. Older versions may have others."),
+            el("p", { class: "quiet" }, "These are the columns that each step last returned, with their state in its next run. A stored version may have other columns: look it up under Why."),
           )
         : null,
       section(

@@ -71,6 +71,7 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
             *rows["pooled", "execute"]["approved_by"],
         )
         assert rows["released", "copied"]["recipient"] == SOUTH
+        assert rows["released", "copied"]["classes_left"] == ["released"]
         assert all("Only" in rows[key]["own_word"] for key in (("pooled", "defer"), ("released", "copied")))
         assert sum(bool(row["taken_back"]) for row in rows_of(folder)) == 1
         assert '@id("dpo")' in "".join(each.read_text() for each in folder.glob("policies/*.cedar"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from accessibility import PHONES, faults
+from api_calls import equip, make, step, submit
 from comity.node.client.export_forms import ReturnedColumns
 from comity.protocol.bodies.governance import AssetRule, Export
 from houses import found, inhabited
@@ -27,11 +28,16 @@ async def test_the_overview_shows_each_column_of_an_export_with_its_state(place,
             ReturnedColumns("open", ["ward"], own_writes=["to_csv in job.py:7"]),
         ):
             await houses[NORTH].ask(lambda client, note=note: client.returned_columns(note))
+        await equip(houses[NORTH])
+        await make(
+            houses[NORTH], await submit(houses[NORTH], step("open", purpose="survival_study")), b"rows"
+        )
         await enter(screen, houses[NORTH], "reader")
 
         def rows(page):
             go(page, "Overview")
             page.locator("#exports summary").click()
+            assert "it was written as an export" in page.inner_text("#left")
             return [" ".join(text.split()) for text in page.locator("#exports tbody tr").all_inner_texts()]
 
         closed, opened = await screen.do(rows)
