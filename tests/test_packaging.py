@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from example_project import list_columns
 from houses import short_folder
 from local_nodes import processes
 from terminal import Terminal
@@ -217,6 +218,8 @@ def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(t
             (terminal.folder / step.name).write_text(step.text)
         else:
             step.require_shown(terminal.type(step.command))
+            if "policy template" in step.command:
+                list_columns(example, terminal.folder / "comity/policy.toml")
     assert not (terminal.folder / "data").exists()
 
     terminal.type(f"export COMITY_HOME={terminal.folder.parent}/home")

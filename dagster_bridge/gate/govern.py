@@ -102,7 +102,6 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     Raises:
         ConfigError: an option is wrong, code or environment cannot be measured, or an op cannot be governed.
     """
-    check_dagster()
     _check_definitions(definitions)
     _check_options(socket, token, credential, requester, ticket)
     code, entry = _measure_code(code_root)
@@ -190,6 +189,7 @@ def _check_options(
 
 
 def _check_definitions(definitions: object) -> None:
+    check_dagster()
     if not isinstance(definitions, dg.Definitions):
         advice = "; govern what @definitions makes inside of its function: return govern(defs)"
         raise ConfigError(
