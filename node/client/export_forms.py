@@ -38,6 +38,8 @@ class ExportTerms:
     """The columns whose shape the node knows from enough rows."""
     review: str = field(default=REVIEW, compare=False)
     """The command that lists the columns in the coalition of these terms."""
+    shared_in: list[str] = field(default_factory=list[str], compare=False)
+    """The coalitions with partners whose rules have a `keep` for it, as words of a command."""
     harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
     """Empty in every answer. The step reads these values from its project's policy."""
 

@@ -142,9 +142,14 @@ def with_node_facts(core: CoalitionCore, outputs: list[PermittedOutput]) -> list
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
         return outputs
-    review = review_command(core)
+    review, shared_in = review_command(core), [] if core.is_alone else [word(core.name)]
     filled = {
-        asset: replace(export, noted=columns_with_shape(core, asset), review=review)
+        asset: replace(
+            export,
+            noted=columns_with_shape(core, asset),
+            review=review,
+            shared_in=shared_in * export.is_searched,
+        )
         for asset, export in terms.items()
     }
     return [replace(output, export=filled.get(output.asset)) for output in outputs]
@@ -162,6 +167,7 @@ def strictest(terms: Sequence[ExportTerms]) -> ExportTerms | None:
         first,
         personal={name: origin for export in terms for name, origin in export.personal.items()},
         unsearched=unsearched,
+        shared_in=[name for export in terms for name in export.shared_in],
         is_whole=all(export.is_whole for export in terms),
         withhold=sorted({name for export in terms for name in export.withhold}),
     )

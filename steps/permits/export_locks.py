@@ -94,6 +94,8 @@ def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: 
         f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
         f" personal.{more} Then run `comity policy publish`"
     )
+    for coalition in permitted.export.shared_in if permitted.export is not None else ():
+        text += f". The policy of {coalition} needs the change too: `comity policy publish --coalition {coalition}`"
     columns = next(for_columns({}, names), None) or {}
     return unwritable("personal_kept", text, asset=permitted.asset, **columns)
 

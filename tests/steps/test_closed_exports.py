@@ -526,6 +526,8 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path):
         write(north, "people", PEOPLE.drop(columns="email"))
         assert list(make(north, "shared", "people")) == ["id", "holder"]
         assert list(make(north, "narrower", "people")) == ["id"]
+        stop = refusal(north, "narrower", "people", lambda people: people.assign(id="zorb@mail.example"))
+        assert "`comity policy publish --coalition study`" in stop
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]
         (tmp_path / "own.cedar").write_text(BASE_RULES + PERSONAL_RULE)
         north.comity(

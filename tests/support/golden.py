@@ -77,7 +77,7 @@ def files() -> dict[str, str]:
 
 def _found(folder: Path) -> dict[str, Path]:
     """The files in a folder that may be golden, by their names. `report_vectors` writes the reports."""
-    paths = (path for path in folder.glob("*/*") if path.parent.name != "reports")
+    paths = (path for path in folder.glob("*/*") if not path.parent.name.startswith("reports"))
     return {path.relative_to(folder).as_posix(): path for path in paths}
 
 

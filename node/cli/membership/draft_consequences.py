@@ -84,7 +84,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
         return []
     assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
     new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
-    note = "Partners will vote on the steps of these internal assets, and read their names, columns and sizes"
+    note = "Partners will vote on the steps of these assets of yours, and read their names, columns and sizes"
     return [f"{note}: {first_of(new)}."] if new else []
 
 

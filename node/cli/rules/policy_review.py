@@ -253,7 +253,7 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
         out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided:
-        out.print(f"Undecided: {first_of(undecided)}. A closed export withholds its undecided columns.")
+        out.print(f"Undecided: {first_of(undecided)}. No undecided column leaves in a closed export.")
     else:
         out.print(
             "All columns of the exports that have run are decided. A run warns if another asset seems to send data."

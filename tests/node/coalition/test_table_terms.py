@@ -8,6 +8,7 @@ import pytest
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.membership.invitation_rules import Founding
 from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.founding import digests_of
 from comity.node.coalition.governance_files import NamedPolicy, read_policy
 from comity.node.coalition.policy_editions import require_readable
@@ -117,7 +118,8 @@ def sample(first="patient_id"):
 
 def test_a_sample_gives_terms_without_rare_values_and_extremes():
     text, notes = proposed_tables(sample(), [], "data-protection-officer")
-    (terms,) = read_policy(Founding.of("study", [], "research", [], None, text).keep_files()).policy.tables
+    Founding.of("study", [], "research", [], None, text).keep_files(SigningOptions())
+    (terms,) = read_policy(Path("comity/study/policy.toml")).policy.tables
     assert (terms.name, terms.person, terms.approval) == ("visits", "patient_id", "data-protection-officer")
     assert [(c.name, c.type, c.key, c.measure, c.values, c.edges[-1:]) for c in terms.columns] == [
         ("ward", "text", True, False, (), ()),
