@@ -386,7 +386,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
         assert job.execute_in_process().success
         assert seen.pop() == (header, kept)
     # A record names the withheld columns that an input has, or whose class the permit withholds.
-    assert '"columns_withheld": ["WorkPhone2", "email"]' in json.dumps(
+    assert '"columns_withheld": ["email", "WorkPhone2"]' in json.dumps(
         comity("lineage", "show", "partner_export", "--json").json
     )
 
