@@ -262,7 +262,7 @@ def _decisions(tally: Tally) -> Iterator[str]:
 def _decision(row: Row) -> tuple[str, str, str]:
     facts = {
         "Classes": ", ".join(row.classes),
-        "Classes that left": ", ".join(row.classes_left),
+        "Classes in the export or copy": ", ".join(row.classes_left),
         "Classes of inputs": ", ".join(row.input_classes),
         "Votes": ", ".join(row.votes),
         "Rows withheld, by the operator's word": row.rows_withheld or "",

@@ -18,14 +18,16 @@ def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence
     sentences = list(_set_withheld(row, [version.body for version in versions]))
     if any(AS_VIEW in version.body.content.media_type for version in versions):
         sentences.append(VIEW_SEEN)
-    if not versions or not past.is_export(epoch, versions[0].body.asset):
+    if not versions or row.realm.startswith("preview/"):
+        return sentences
+    if not past.is_export(epoch, versions[0].body.asset):
         return sentences
     row.classes_left = tuple(
         sorted({name for version in versions for name in classes_of_table(past, epoch, version)})
     )
     if not all(version.body.content.columns for version in versions):
         return [*sentences, "It is an export, and Comity did not see which columns it sent."]
-    return [*sentences, "Personal data left in this export."] if PERSONAL in row.classes_left else sentences
+    return [*sentences, "The export has personal data."] if PERSONAL in row.classes_left else sentences
 
 
 def _set_withheld(row: Row, versions: Sequence[Actuation]) -> Iterator[str]:

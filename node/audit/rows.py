@@ -158,7 +158,8 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """The vouchers that the permit rests on: the recognised coalition with its id, the asset that its data crossed
     into, and the members that signed."""
     classes_left: Texts = ()
-    """For a copy, and for the versions of an export: the classes of the asset and of the columns that it has."""
+    """For a copy, and for the versions of an export: the classes of the asset and of the columns that it has. No
+    record shows that somebody has fetched an export."""
 
 
 def in_words(row: Row, form: int = WITH_RETURNED) -> str:

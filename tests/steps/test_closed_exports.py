@@ -178,7 +178,7 @@ def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
     rows = report_rows(node, tmp_path / "report", "--template", "gdpr-30")
     left = {name: rows[name]["classes_left"] for name in ("personal", "masked", "staged")}
     assert left == {"personal": ["outgoing", "personal"], "masked": ["outgoing"], "staged": []}
-    assert "Personal data left in this export." in rows["personal"]["text"]
+    assert "The export has personal data." in rows["personal"]["text"]
     recipients = (tmp_path / "report/report.html").read_text().split("30(1)(d)")[1].split("30(1)(e)")[0]
     assert f"<td>{NORTH}/masked</td><td>outgoing</td>" in recipients
     assert "staged" not in recipients
