@@ -8,7 +8,7 @@ from typing import Final
 from comity.node.audit.csv_escaping import cell_of
 from comity.node.audit.out_of_date_versions import OldVersions
 from comity.node.audit.row_filter import Question
-from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, Row
 from comity.node.audit.templates import Demand, templates
 from comity.protocol.writing.toml_values import date_of
 
@@ -21,6 +21,7 @@ class Tally:
     """Counts rows, and keeps those that the page shows."""
 
     def __init__(self, question: Question, form: int) -> None:
+        self._is_by_table = form >= WITH_RETURNED
         self.template = templates(form).get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
@@ -44,13 +45,25 @@ class Tally:
         for (by, outcomes), counts in self.groups.items():
             if "classes_left" in by and not row.classes_left:
                 continue
+            if "columns_withheld" in by and self._is_by_table and not row.versions:
+                continue
             if not outcomes or row.outcome in outcomes:
-                counts[tuple(_value(row, name) for name in by)] += 1
+                counts[tuple(self._value(row, name) for name in by)] += 1
         self.with_findings += bool(row.found_since)
         is_notable = row.approved_by or row.declined_by or row.taken_back or row.found_since
         kept = self._kept[row.outcome in _USUAL and not is_notable]
         if len(kept) < SHOWN_MAX:
             kept.append(row)
+
+    def _value(self, row: Row, name: str) -> str:
+        if name == "recipient" and row.classes_left:
+            return row.recipient or "not recorded"
+        if name == "columns_withheld" and self._is_by_table:
+            # A record may only count a withheld column.
+            return cell_of(row.columns_withheld) or "none by name"
+        return (
+            row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))
+        )
 
     def totals(self) -> dict[str, int]:
         counts = Counter[str]()
@@ -61,9 +74,3 @@ class Tally:
     def shown(self) -> list[Row]:
         """The rows of the page. If there are too many, plain permits are left out first."""
         return sorted([*self._kept[False], *self._kept[True]][:SHOWN_MAX], key=lambda row: row.at)
-
-
-def _value(row: Row, name: str) -> str:
-    if name == "recipient" and row.classes_left:
-        return row.recipient or "not recorded"
-    return row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))

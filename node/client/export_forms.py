@@ -89,6 +89,8 @@ class ExportColumn:
     is_personal: bool = False
     sources: list[str] = field(default_factory=list[str])
     """The columns of inputs that it is made from, each as `asset.column` if the asset is known."""
+    has_stopped: bool = False
+    """Whether the last run has stopped for it. Its shape may be older than that run."""
 
 
 @dataclass(frozen=True, slots=True)

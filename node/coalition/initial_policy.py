@@ -26,6 +26,7 @@ from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
 from comity.node.home.private_files import PUBLIC, translated, write_file
+from comity.node.messages.commands import for_coalition
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.deciding.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.errors import ConfigError
@@ -310,15 +311,18 @@ def proposed_files(
     return files, notable
 
 
-def shared_files(patterns: Iterable[str], purpose: str, *, is_closed: bool = False) -> dict[str, str]:
+def shared_files(
+    coalition: str, patterns: Iterable[str], purpose: str, *, is_closed: bool = False
+) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
     entries = (f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n' for pattern in patterns)
     head = _POLICY.format(closed=_CLOSED if is_closed else "").replace('"operations"', quote(purpose))
+    head = head.replace("of this project", "of this coalition").replace("`comity init`", "An invitation")
     policy = [head, _personal_list((), is_closed=is_closed), *entries]
     return {
         TAXONOMY_FILE: TAXONOMY_TEMPLATE,
         RULES_FILE: BASE_RULES + PERSONAL_RULE,
-        POLICY_FILE: "\n".join(policy),
+        POLICY_FILE: for_coalition("\n".join(policy), coalition),
     }
 
 

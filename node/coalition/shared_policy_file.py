@@ -84,7 +84,7 @@ def _is_outdated(source: PolicySource, held: CoalitionFile) -> bool:
 def _proposed_files(path: Path, policy: Policy) -> dict[Path, str]:
     patterns = (assets_as_written(entry.pattern) for entry in policy.assets)
     purpose = next((purpose.name for purpose in policy.purposes), "")
-    files = shared_files(patterns, purpose, is_closed=bool(policy.closed))
+    files = shared_files(path.parent.name, patterns, purpose, is_closed=bool(policy.closed))
     return {path.with_name(name): text for name, text in files.items() if name != TAXONOMY_FILE}
 
 

@@ -16,9 +16,9 @@ def _listed(text: str) -> frozenset[str]:
 NEED_COALITION: Final = _listed(
     """audit, usage, node prune, coalition admit, coalition dismiss, coalition leave, coalition rekey, coalition roots,
     coalition show, coalition succeed, coalition upgrade, coalition withdraw, credential issue, lineage carry,
-    lineage export, lineage show, owner-policy publish, policy publish, policy test, preview accept, reference endorse,
-    reference publish, reference withdraw, release approve, release show, release withdraw, transition publish,
-    transition withdraw, verification list, verification withdraw, waive"""
+    lineage export, lineage show, owner-policy publish, policy publish, policy review, policy test, preview accept,
+    reference endorse, reference publish, reference withdraw, release approve, release show, release withdraw,
+    transition publish, transition withdraw, verification list, verification withdraw, waive"""
 )
 """Commands that may have to be told which coalition is meant. Commands that act in all coalitions are not listed."""
 LOOKING: Final = _listed(

@@ -122,7 +122,7 @@ def _columns(
         if kind == "any" and state == "undecided":
             state = "withheld"
         words = [f"{table.name}.{table.columns[origin]}" for table, origin in sources]
-        yield ExportColumn(name, state, shapes.get(name), is_personal, words)
+        yield ExportColumn(name, state, shapes.get(name), is_personal, words, name in note.personal)
 
 
 def _state(lines: Sequence[ExportLines], column: str, *, is_personal: bool) -> ColumnState:

@@ -185,6 +185,17 @@ def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
     assert "<td>not recorded</td>" in recipients
 
 
+@pytest.mark.slow
+def test_a_table_of_withheld_columns_counts_no_request_that_stopped(node, tmp_path):
+    make(node, "masked", "staged")
+    refusal(node, "shipped/none", "people")
+    report_rows(node, tmp_path / "report", "--template", "ai-act-10")
+    tables = (tmp_path / "report/report.html").read_text().split("<table")
+    (withheld,) = (table.split("</table>")[0] for table in tables if "obligations</th>" in table)
+    assert f"{NORTH}/masked" in withheld
+    assert "shipped/none" not in withheld
+
+
 def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
     def written(asset, label="Data written"):
         facts = node.reader().intent(node.step(asset, "people").intent)["facts"]

@@ -65,7 +65,7 @@ class Founding:
         if not has_form(purpose, Word):
             raise ConfigError("--purpose: write lower-case letters, digits and underscores")
         patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
-        files = shared_files(patterns, purpose, is_closed=is_closed)
+        files = shared_files(name, patterns, purpose, is_closed=is_closed)
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables

@@ -94,10 +94,12 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
         # The decisions of one group of partners are no proposal for another.
         if 1 in (len(coalition.in_force), len(held.in_force)):
             _propose_as_decided(reviews, export, coalition.name)
+    out = Console()
+    if not at.as_json:
+        _say_unpublished(out, reviews, has_partners=has_partners)
     if check or not (yes or at.can_ask):
         _list(at, reviews, exports, check=check)
         return
-    out = Console()
     for review in reviews:
         _decide(None if at.as_json else out, review, policy, yes=yes)
     closing = "Close the policy, so that an export without `keep` stores nothing?"
@@ -161,6 +163,17 @@ def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition:
             )
 
 
+def _say_unpublished(out: Console, reviews: list[_Review], *, has_partners: bool) -> None:
+    decided = (review for review in reviews if not review.is_undecided)
+    names = [review.name for review in decided if review.export.is_undecided]
+    if not names:
+        return
+    out.print(f"The file decides on {first_of(names)}, but these lines are not in force yet.")
+    if has_partners:
+        out.print("  If you have proposed them, see who still has to sign: comity coalition proposals")
+    out.print("  To publish them, run: comity policy publish")
+
+
 def _say_unlisted(out: Console, elsewhere: list[tuple[CoalitionFile, ExportState]]) -> None:
     unlisted = defaultdict[str, list[str]](list)
     for coalition, export in elsewhere:
@@ -191,7 +204,7 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
         _Column(
             column.name,
             column.sources,
-            column.shape.in_words() if column.shape else "not seen",
+            _values_in_words(column),
             column.is_personal,
             proposals[column.name].decision,
             proposals[column.name].reason
@@ -201,6 +214,12 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
         for column in filter(is_undecided, export.columns)
     ]
     return _Review(export, columns, lacks_entry, "keep" not in entry and not export.is_unseen)
+
+
+def _values_in_words(column: ExportColumn) -> str:
+    if column.has_stopped:
+        return "personal: they stopped the last run"
+    return column.shape.in_words() if column.shape else "not seen"
 
 
 def _list(at: SigningOptions, reviews: list[_Review], exports: Exports, *, check: bool) -> None:

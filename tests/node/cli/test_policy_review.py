@@ -82,6 +82,23 @@ def test_a_person_changes_single_columns(project, monkeypatch):
     assert pd.read_parquet(north.home / "data/out/wards.parquet").email.isna().all()
 
 
+@pytest.mark.slow
+def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(project):
+    north, file, review = project
+    run(north, "out/wards")
+    north.says(*review, "--yes")
+    with (
+        pytest.raises(comity.WriteRefused),
+        step(north, outputs=["out/wards"], store=north.home / "data") as block,
+    ):
+        block.write("out/wards", PEOPLE.assign(ward="zorb@mail.example"))
+    assert "they stopped the last run" in north.says(*review, "--check", status=1)
+    file.write_text(file.read_text().replace("\nkeep = [", '\nmask = ["ward"]\nkeep = ['))
+    assert "out/wards, but these lines are not in force yet" in north.says(*review, "--check")
+    north.says(*review, "--yes")
+    assert "not in force" not in north.says(*review, "--check")
+
+
 def test_a_new_entry_copies_the_wider_one_and_all_comments_stay():
     text = """\
 # All exports
