@@ -82,7 +82,7 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate of the node at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          summary: "The certificate of the node at {{ $labels.instance }} expires within two weeks, or has expired."
           runbook: docs/troubleshooting.md#certificate-expires
 
       - alert: ComityCredentialEnds
@@ -91,8 +91,18 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "A credential of the kind {{ $labels.kind }} of the organization at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          summary: "A credential of the kind {{ $labels.kind }} of the organization at {{ $labels.instance }} expires within two weeks, or has expired."
           runbook: docs/troubleshooting.md#credential-expires
+
+      # The other checks have alerts of their own.
+      - alert: ComityRenewalIsDue
+        expr: comity_problems{check=~"workers|owner_policy|ends|restore"} > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "The node at {{ $labels.instance }} needs a renewal or a confirmation: {{ $labels.check }}."
+          runbook: docs/troubleshooting.md#something-else-expires
 
       # The value is 0 if all records are witnessed, or if the log has no witness.
       - alert: ComityLogUnwitnessed

@@ -86,6 +86,7 @@ FILES: Final = (
     File(r"proposals/.+", "left out", "anew", "the store has their records", per_coalition=True),
     File(r"signed-successors\.json", "copied", "returns", "the organization never signs two successors"),
     File(r"observed\.json", "copied", "returns"),
+    File(r"let-end\.json", "copied", "returns"),
     File(r"restored\.json", "copied", "changes", "a set-back disk adds to it, too", new_key="changes"),
     File(r"comity-node\.service", "left out", "lost", "it names paths of the old machine"),
     # Records and notes

@@ -271,7 +271,7 @@ def build_core(
         *file.of_kind("node_certificate"),
         *store.of_kind("node_certificate", coalition=coalition, member=config.member),
     ]
-    certificate = certificate_for(certificates, config.node, signer.public)
+    certificate = certificate_for(certificates, config.node, signer.public, clock.now())
     if certificate is None and house.is_past:
         # The node signs nothing that counts there any more, so its keys may have changed since.
         certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
@@ -315,6 +315,7 @@ def build_core(
         core.resume()
     follow_restores(core.restored, house.home)
     core.keeper = CoveredAssetsKeeper(house.home)
+    core.home = house.home.path
     core.has_left = house.home.left.exists
     core.observed = SignedAuditMode(house.home)
     _connect_clearance(core, house.home)
@@ -400,8 +401,8 @@ def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecor
         kind = CertificateEndedError if now >= body.not_after else ConfigError
         raise kind(
             f"it is {date_of(now)} by this machine's clock, and this node's certificate holds from"
-            f" {date_of(body.not_before)} to {date_of(body.not_after)}: set the clock, or have the organization"
-            " sign a new certificate with `comity coalition sign`"
+            f" {date_of(body.not_before)} to {date_of(body.not_after)}: set the clock, or renew the certificate"
+            " with `comity renew`"
         )
     # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
     started = epoch_of(epochs[0]).started

@@ -480,6 +480,7 @@ class _Node:
             stores=lambda: [home.store_at(self.house.config.store) for home in self._services],
             queue=lambda: self.worker.waiting,
             known=lambda: sum(part.transport.known for part in self._parts.values()),
+            seen=lambda service: part.attendance.seen() if (part := self._parts.get(service)) else {},
         )
 
     @cached_property
@@ -553,7 +554,10 @@ class _Node:
     def _notifier(self, service: Service) -> Notifier:
         from comity.node.notify.notifications import Notifier
 
-        return Notifier(service, self._parts[service].watch, self.house.config, lambda: self.page.address)
+        part = self._parts[service]
+        return Notifier(
+            service, part.watch, self.house.config, lambda: self.page.address, part.attendance.seen
+        )
 
     async def _notify(self, notifier: Notifier) -> None:
         from comity.node.notify.webhook import Webhook

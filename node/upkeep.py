@@ -74,6 +74,8 @@ class Upkeep:
 
     async def refresh(self) -> None:
         """Set the peers from the certificates in force, sign the audit mode, and write `governed.json`."""
+        # The clock may have been set.
+        await self.service.call(self.core.follow_certificate)
         own: tuple[str, ...] | None = None
         with suppress(ConfigError):
             # `comity node doctor` says what is wrong with the card.

@@ -238,6 +238,10 @@ class EpochDrafts:
             return None
         return float(self._holdings.epoch.body.started + (self._clock_ballot(now) + 1) * BALLOT_S)
 
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._certificate = author.authority
+
     def silent_until(self, now: int) -> int | None:
         """When this organization can take part in ballots again; None if it can now.
 

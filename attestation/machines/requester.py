@@ -246,6 +246,10 @@ class Requester:
         self._by_ask: dict[bytes, bytes] = {}
         self._turn = 0
 
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._author = author
+
     def peek(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
         return self._under_way.get(intent) or self._finished.get(intent)

@@ -104,6 +104,10 @@ class Voter:
         self._members_read: set[str] | None = set() if catches_up else None
         self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
 
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._author = author
+
     def caught_up_with(self, member: str) -> None:
         """Note that this process has gone through all governance records of a member."""
         if self._members_read is not None:

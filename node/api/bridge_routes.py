@@ -69,6 +69,7 @@ from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
+from comity.node.views.ending_warnings import ending_warnings
 from comity.protocol.errors import StoreError
 
 PREPARE_S: Final = 1.0
@@ -108,6 +109,7 @@ async def submit(at: At, form: StepForm) -> Response:
         answer = await _observe(at, form)
     else:
         answer = await api_steps.submit(at.service, config, form)
+        warnings += await at.service.call(ending_warnings, at.core, answer.intent, at.worker)
     if at.repeats_s is None:
         warnings = at.project_rules.untold(form, warnings)
     return json_answer(replace(answer, warnings=warnings))
@@ -140,7 +142,13 @@ async def step(
     """The state of an intent."""
     await at.admit(id_of(intent))
     wait_s = min(wait_s, at.surroundings.config.wait_max_s)
-    return json_answer(await api_steps.wait(at.service, id_of(intent), wait_s))
+    answer = await api_steps.wait(at.service, id_of(intent), wait_s)
+    if answer.outcome in ("execute", "restrict"):
+        # Only now is it known which approvals and reviews the step relies on.
+        answer = replace(
+            answer, warnings=await at.service.call(ending_warnings, at.core, answer.intent, at.worker)
+        )
+    return json_answer(answer)
 
 
 @routes.get("/steps/{intent}/columns", answer_named("ComparedColumns"))

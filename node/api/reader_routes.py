@@ -42,7 +42,9 @@ from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
 from comity.node.views.audit_mode_report import report as observation_report
 from comity.node.views.departures import departure
+from comity.node.views.endings import own_endings
 from comity.node.views.exports import exports_of
+from comity.node.views.health import status_with_health
 from comity.node.views.member_problems import undecidable
 from comity.node.views.request_facts import request_facts
 from comity.node.views.result_facts import result_details
@@ -120,7 +122,7 @@ async def _page_answer(
 async def status(at: In) -> Response:
     """The state of the node and its connections."""
     connected, seen = at.service.connected(), at.surroundings.seen()
-    return await at.answer(views.status, at.core, connected, at.surroundings.listens(), seen)
+    return await at.answer(status_with_health, at.core, connected, at.surroundings.listens(), seen)
 
 
 @routes.get("/coalition", answer_named("Coalition"))
@@ -294,6 +296,12 @@ async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.
 async def exports(at: In) -> Response:
     """The own exports with their kept, replaced, withheld and undecided columns."""
     return await at.answer(exports_of, at.core)
+
+
+@routes.get("/endings", list_named("Ending"))
+async def endings(at: In) -> Response:
+    """The organization's certificates, credentials and other things that end, and have no successor."""
+    return await at.answer(lambda: own_endings(at.core, for_renewal=True))
 
 
 @routes.get("/owner-policies", list_named("OwnerPolicyEntry"))

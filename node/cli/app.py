@@ -23,6 +23,7 @@ from comity.node.cli.operating import (
     node_prune,
     node_status,
     page,
+    renew,
     worker,
 )
 from comity.node.cli.provenance import audit, invalidate, lineage, usage, uses, verification, verify, withheld
@@ -106,6 +107,7 @@ for module in (
     worker,
     waive,
     invalidate,
+    renew,
 ):
     app.add_typer(module.app)
 app.add_typer(audit_mode.app, name="observe")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
 
+from comity.node.client.ending_forms import HealthProblem
 from comity.node.client.forms import ModeForm, ParameterForm, StepOutcome, WayOutcome
 from comity.protocol.deciding.execution_modes import Way
 
@@ -623,5 +624,7 @@ class NodeStatus(TypedDict):
     """By standing: the number of the node's own intents."""
     waiting: list[WaitingBrief]
     """The five newest own intents that wait."""
+    problems: NotRequired[list[HealthProblem]]
+    """The node's health in this coalition; empty if it is healthy. Nodes of earlier releases leave it out."""
     log: NotRequired[LogStatus | None]
     """The node's log; null if its key has none in this coalition. Nodes of earlier releases leave it out."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_forms import ColumnShape
+from comity.protocol.deciding.column_classes import names_among
 
 ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
@@ -38,6 +39,8 @@ class ExportTerms:
     """The columns whose shape the node knows from enough rows."""
     review: str = field(default=REVIEW, compare=False)
     """The command that lists the columns in the coalition of these terms."""
+    decided: dict[str, list[str]] = field(default_factory=dict[str, list[str]], compare=False)
+    """By the command that lists columns in a coalition: the columns that its list has."""
     shared_in: list[str] = field(default_factory=list[str], compare=False)
     """The coalitions with partners whose rules have a `keep` for it, as words of a command."""
     harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
@@ -47,6 +50,13 @@ class ExportTerms:
     def has_list(self) -> bool:
         """Whether only the permit's columns may be written, in any letter case."""
         return self.kind in ("unplaced", "unlisted", "listed")
+
+    def review_for(self, columns: list[str]) -> str:
+        """The commands, each in backticks, of the coalitions whose lists lack some of these columns."""
+        lacking = [
+            review for review, listed in self.decided.items() if names_among(columns, listed) != columns
+        ]
+        return " and ".join(f"`{review}`" for review in lacking or [self.review])
 
     @property
     def is_searched(self) -> bool:

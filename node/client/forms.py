@@ -396,7 +396,7 @@ class StepAnswer:
     exports: list[str] = field(default_factory=list[str])
     """In audit mode: the whole ids of the outputs that are exports or seem to be. The step notes their columns."""
     warnings: list[str] = field(default_factory=list[str])
-    """Sentences for the step's log. Only the answer to a submission has them."""
+    """Sentences for the step's log. Only the answer to a submission and a permitting answer have them."""
 
     @property
     def waits_for(self) -> list[TermForm]:

@@ -32,6 +32,7 @@ from comity.node.client.connections import (
     UnixAddress,
     WorkerAccess,
 )
+from comity.node.client.ending_forms import Ending
 from comity.node.client.export_forms import Exports, ReturnedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
@@ -272,6 +273,10 @@ class NodeClient:
     def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
         """Note the columns that a step has returned for an export."""
         return self._post("/v1/returned-columns", form, ReturnedColumns)
+
+    def endings(self) -> list[Ending]:
+        """The organization's certificates, credentials and other things that end, and have no successor."""
+        return self._get("/v1/endings", list[Ending])
 
     def exports(self) -> Exports:
         """The own exports with their kept, replaced, withheld and undecided columns."""

@@ -31,7 +31,7 @@ from comity.node.coalition.policy_editions import require_readable
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, Policy, PublicKey, Taxonomy
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.limits import ASK_AHEAD_S, MEMBERS_MAX, POLICIES_MAX
+from comity.protocol.limits import ASK_AHEAD_S, INT_MAX, MEMBERS_MAX, POLICIES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.envelope import SignedRecord
@@ -225,11 +225,17 @@ def certify(author: Author, card: Card, now: int, *, days: int, number: int) -> 
     return author.write("node_certificate", body, now, name=card.node, number=number)
 
 
-def certificate_for(records: Iterable[SignedRecord], node: str, key: PublicKey) -> SignedRecord | None:
-    """The newest certificate of a node for a key, by its number."""
+def certificate_for(
+    records: Iterable[SignedRecord], node: str, key: PublicKey, now: int = INT_MAX
+) -> SignedRecord | None:
+    """The newest certificate of a node for a key, by its number. One that begins after `now` comes last."""
     decoded = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
-    fitting = (record for record, body in decoded if (body.node, body.key) == (node, key))
-    return max(fitting, key=lambda certificate: certificate.header.number, default=None)
+    ranks = {
+        r: (body.not_before <= now, r.header.number)
+        for r, body in decoded
+        if (body.node, body.key) == (node, key)
+    }
+    return max(ranks, key=ranks.__getitem__, default=None)
 
 
 def _lasting_certificate(file: CoalitionFile, card: Card, now: int) -> SignedRecord | None:

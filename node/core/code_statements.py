@@ -38,6 +38,10 @@ def _subject(assets: str) -> bytes:
     return b"code" + sha256(f"statements about code {assets}".encode())
 
 
+def has_statements(core: BaseCore) -> bool:
+    return bool(core.store.about(_subject(""), limit=1))
+
+
 def statements_for(
     core: BaseCore, assets: str, most: int, member: str | None = None
 ) -> list[VerifiedRecord[Observation]]:

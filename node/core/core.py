@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import structlog
@@ -19,6 +20,7 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.machines.accuser import accuse
 from comity.attestation.machines.acknowledger import acknowledge
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission, Holdings
+from comity.attestation.machines.nodes_in_force import certificates_in_force, is_rooted
 from comity.attestation.machines.requester import (
     AskAgain,
     Effect,
@@ -142,6 +144,8 @@ class CoalitionCore(BaseCore):
         """Answers a carrier that asks for a voucher."""
         self.may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool] = lambda _: False
         """Whether an earlier version is cleared for a rollback. Clearance lies above the core."""
+        self.home: Path | None = None
+        """The node directory, which has the workers' tokens and the things that the operator lets end."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
         self.node_versions: dict[str, str] = {}
@@ -151,6 +155,7 @@ class CoalitionCore(BaseCore):
         self.waited: frozenset[bytes] = frozenset()
         self._asked_of_people: PendingApprovals | None = None
         self._untold = False
+        self._has_new_certificate = False
         self._standings: Counter[str] | None = None
         self._lets_go_at = 0.0
         self._wake_for_epoch()
@@ -205,6 +210,22 @@ class CoalitionCore(BaseCore):
             self.carried.note(record)
             if record.header.kind == "vote":
                 self._note_vote(record.record)
+            self._has_new_certificate |= record.header.kind == "node_certificate"
+
+    def follow_certificate(self) -> None:
+        """Sign under the newest certificate in force for this node's key. So a renewal needs no restart."""
+        self._has_new_certificate = False
+        identity, holdings = self.identity, self.holdings
+        in_force = (r for r in certificates_in_force(holdings, self.clock.now()) if is_rooted(r, holdings))
+        own = (
+            r for r in in_force if (r.body.node, r.body.key) == (identity.node, identity.author.signer.public)
+        )
+        newest = max(own, key=lambda record: record.header.number, default=None)
+        if newest is None or newest.id == identity.author.authority:
+            return
+        self.identity = identity.certified_by(newest.id)
+        for machine in (self.voter, self.requester, self.choosing, self.log):
+            machine.sign_as(self.identity.author)
 
     def _note_vote(self, vote: SignedRecord) -> None:
         if self._asked_of_people is not None:
@@ -217,6 +238,8 @@ class CoalitionCore(BaseCore):
 
     def drain(self) -> list[Outgoing]:
         """Publish what the node owes, unless it signs nothing. Then empty the outbox, and return its messages."""
+        if self._has_new_certificate:
+            self.follow_certificate()
         if not self.is_set_back:
             self._publish_owed()
         outgoing, self.outbox = self.outbox, []

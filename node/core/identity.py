@@ -38,6 +38,9 @@ class Identity:
     automation: bytes | None = None
     earlier: tuple[Signer, ...] = ()
 
+    def certified_by(self, certificate: bytes) -> Identity:
+        return replace(self, author=replace(self.author, authority=certificate))
+
     def guarded(self, check: Callable[[], None]) -> Identity:
         """The same identity, whose keys call `check` before each signature."""
         own, *earlier = (_GuardedKey(key, check) for key in (self.author.signer, *self.earlier))

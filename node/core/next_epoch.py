@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from comity.attestation.authority.authoring import Author
 from comity.attestation.machines.next_epoch import Draft, EpochDrafts
 from comity.attestation.machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
@@ -41,6 +42,10 @@ class EpochChooser:
     @property
     def drafts(self) -> tuple[Draft, ...]:
         return self._machine.drafts
+
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._machine.sign_as(author)
 
     def silent_until(self) -> int | None:
         """As `EpochDrafts.silent_until`."""

@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
+from comity.attestation.authority.authoring import Author
 from comity.attestation.logs.notes import Checkpoint, Note, Verifier, cosign, parse_note, sign_note
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, origin_of, signed_checkpoint
 from comity.attestation.logs.tree import consistency_proof
@@ -92,6 +93,10 @@ class OwnLog:
     def is_set_back(self) -> bool:
         """Whether this node has signed a checkpoint that its store does not lead to. It then signs nothing more."""
         return bool(self.origin and self.logs[-1].ahead)
+
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._author = author
 
     def newest(self) -> KeptCheckpoint | None:
         return next(iter(self._store.every(KeptCheckpoint, self.origin, last=1)), None)

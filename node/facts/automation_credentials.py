@@ -22,7 +22,30 @@ from comity.protocol.writing.verified import VerifiedRecord
 def automation_of(core: CoalitionCore) -> bytes | None:
     """The credential of runs that name none: the one that the settings name, or the newest that fits."""
     named = core.identity.automation
-    return named if named and core.coalitions.holder(named, core) is core else _own_automation(core)
+    if named and core.coalitions.holder(named, core) is core:
+        return renewed(core, named)
+    return _own_automation(core)
+
+
+def renewed(core: CoalitionCore, credential: bytes) -> bytes:
+    """A credential; or, after its end, the one that continues it for the same key. So settings outlast a renewal."""
+    record = core.holdings.get(credential, Credential)
+    if record is None or core.clock.now() < record.body.not_after or state_of(core, record):
+        return credential
+    same_key = (other for other in core.holdings.every(Credential) if other.body.key == record.body.key)
+    later = (
+        other for other in same_key if other.body.previous == credential and other.member == record.member
+    )
+    newest = max(later, key=lambda other: (other.header.at, other.header.number), default=None)
+    return renewed(core, newest.id) if newest is not None else credential
+
+
+def last_automation(core: CoalitionCore) -> VerifiedRecord[Credential] | None:
+    """The credential of runs that name none; or, if there is none, the newest that has ended and was not revoked."""
+    automations, now = _automations(core), core.clock.now()
+    ended = (r for r in automations.for_production or automations.records if r.body.not_after <= now)
+    in_use = core.holdings.get(automation_of(core), Credential)
+    return in_use or next((record for record in ended if not state_of(core, record)), None)
 
 
 def usual_realm(core: CoalitionCore) -> str:

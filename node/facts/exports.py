@@ -142,12 +142,14 @@ def with_node_facts(core: CoalitionCore, outputs: list[PermittedOutput]) -> list
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
         return outputs
+    listed = {output.asset: output.columns for output in outputs}
     review, shared_in = review_command(core), [] if core.is_alone else [word(core.name)]
     filled = {
         asset: replace(
             export,
             noted=columns_with_shape(core, asset),
             review=review,
+            decided={review: listed[asset]} if export.has_list else {},
             shared_in=shared_in * export.is_searched,
         )
         for asset, export in terms.items()
@@ -167,6 +169,7 @@ def strictest(terms: Sequence[ExportTerms]) -> ExportTerms | None:
         first,
         personal={name: origin for export in terms for name, origin in export.personal.items()},
         unsearched=unsearched,
+        decided={review: names for export in terms for review, names in export.decided.items()},
         shared_in=[name for export in terms for name in export.shared_in],
         is_whole=all(export.is_whole for export in terms),
         withhold=sorted({name for export in terms for name in export.withhold}),

@@ -88,6 +88,8 @@ class Home:
     """The patterns of assets that signed policy governs, for programs that run while the node does not."""
     observed = SubPath(OBSERVED_FILE)
     """The patterns of the assets under observation."""
+    let_end = SubPath("let-end.json")
+    """The ids of credentials and other things that the operator lets end."""
     given_away = SubPath("given-away")
     """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
     workers = SubPath("workers")

@@ -77,6 +77,12 @@ def issue(home: Home, name: str, assets: tuple[str, ...], realm: str, now: int, 
     return secret
 
 
+def extend(home: Home, name: str, now: int, ends: int) -> None:
+    """Let a token last longer, with the same secret and bounds. Raises: ConfigError: it was revoked meanwhile."""
+    token = msgspec.structs.replace(_read(home, name), issued=now, ends=ends)
+    write_file(home.worker(name), msgspec.json.encode(token))
+
+
 def revoke(home: Home, name: str) -> None:
     """End a token. The node refuses it from its next call on.
 

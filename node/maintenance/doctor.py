@@ -15,9 +15,11 @@ from dataclasses import replace
 from typing import Final
 
 from comity.node.client.coalition_choice import HomeCoalition, label, present
+from comity.node.client.ending_forms import HealthProblem
 from comity.node.clock import Clock
 from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.home.home import Home
+from comity.node.home.let_end import let_end
 from comity.node.maintenance import doctor_home, doctor_machine, doctor_node, doctor_page, doctor_workers
 from comity.node.maintenance.doctor_findings import (
     CHECKS,
@@ -31,6 +33,8 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.maintenance.restores import restore_findings
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
+from comity.node.views.endings import token_endings
+from comity.node.views.health import ENDING_CHECKS, ending_problem
 from comity.protocol.errors import ConfigError
 
 _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
@@ -106,4 +110,18 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
         doctor_home.published,
     )
     findings += [finding for check in checks for finding in check(examined)]
-    return sorted(findings, key=lambda finding: CHECKS.index(finding.check))
+    return sorted(_with_health(examined, findings), key=lambda finding: CHECKS.index(finding.check))
+
+
+def _with_health(examined: Examination, findings: list[DoctorFinding]) -> list[DoctorFinding]:
+    """Add the problems of the node's health, unless a check has said more about them. Tokens need no running node."""
+    problems: list[HealthProblem] = examined.answers.get("status", {}).get("problems", [])
+    if not examined.runs:
+        now, ignored = examined.clock.now(), let_end(examined.home)
+        due = (ending for ending in token_endings(examined.home, "") if ending.is_due(now))
+        problems = [ending_problem(ending, now, examined.home) for ending in due if ending.id not in ignored]
+    explained = {finding.check for finding in findings if finding.verdict in ("warning", "wrong")}
+    explained = (explained - set(ENDING_CHECKS)) | (explained & {"certificate"}) | {"coalition"}
+    added = [DoctorFinding(**problem) for problem in problems if problem["check"] not in explained]
+    troubled = {finding.check for finding in added if finding.check in ENDING_CHECKS}
+    return [*(f for f in findings if f.verdict != "ok" or f.check not in troubled), *added]

@@ -46,6 +46,7 @@ CHECKS: Final = (
     "log",
     "credentials",
     "owner_policy",
+    "ends",
     "published",
     "exports",
 )

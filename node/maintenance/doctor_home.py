@@ -16,6 +16,7 @@ from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.client.audit_mode_file import read_observed
+from comity.node.client.ending_forms import RENEWAL_S
 from comity.node.client.key_forms import ciphers
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.clock import DAY_S
@@ -45,8 +46,6 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.toml_values import date_of
 
-CERTIFICATE_DAYS_MIN: Final = 30
-"""If fewer days are left, the doctor warns of the certificate: `comity coalition sign` renews it from then on."""
 NOTE_BYTES_MAX: Final = 65_536
 """A note names one asset, two paths and the data classes."""
 
@@ -261,8 +260,9 @@ def certificate(examined: Examination) -> list[DoctorFinding]:
     is_known = examined.home.key(ORGANIZATION_KEY).exists() or examined.home.devices.exists()
     key = "" if is_known else " --organization-key FILE"
     sign = f"comity coalition sign --home {examined.home.word}{key}"
+    renew = f"comity renew --home {examined.home.word}{key}"
     try:
-        record = certificate_for(file.of_kind("node_certificate"), config.node, examined.keys[NODE_KEY])
+        record = certificate_for(file.records, config.node, examined.keys[NODE_KEY], examined.clock.now())
         body = decode_body(record, NodeCertificate) if record is not None else None
     except DecodeError as exc:
         return [wrong("certificate", exc, sign)]
@@ -278,10 +278,10 @@ def certificate(examined: Examination) -> list[DoctorFinding]:
         return [wrong("certificate", "it is for another transport key than the one in keys/", sign)]
     if not body.not_before <= now < body.not_after:
         text = f"it is valid from {date_of(body.not_before)} to {date_of(body.not_after)}, but today is {date_of(now)}"
-        return [wrong("certificate", text, sign)]
-    if left < CERTIFICATE_DAYS_MIN:
+        return [wrong("certificate", text, renew)]
+    if body.not_after - now <= min(RENEWAL_S, (body.not_after - body.not_before) // 2):
         text = f"it expires on {date_of(body.not_after)}; days left: {left}"
-        return [warning("certificate", text, sign)]
+        return [warning("certificate", text, renew)]
     return [ok("certificate", f"it matches the keys, and is valid until {date_of(body.not_after)}")]
 
 

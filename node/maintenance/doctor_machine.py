@@ -19,14 +19,12 @@ from comity.node.coalition.founding import epoch_of
 from comity.node.home.address import bind_problem, host_and_port
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.messages.escaping import word
+from comity.node.views.health import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.writing.toml_values import date_of
 
 CLOCKS_APART_S: Final = ASK_AHEAD_S
 """Seconds that an ask may lie ahead of a voter's clock. Voters decline asks that are further ahead."""
-FREE_BYTES_MIN: Final = 64 * 1_048_576
-"""A node that cannot write stops. With less free space, a day of votes may not fit."""
-FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 YAMUX_PREFIX: Final = "PY_YAMUX_"
 YAMUX_MEASURED: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
 """The values that the benchmarks set. Other values change how connections send, and their effect is unknown."""

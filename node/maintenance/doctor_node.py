@@ -15,7 +15,7 @@ from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import first_of
-from comity.node.clock import DAY_S, HOUR_S
+from comity.node.clock import HOUR_S
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.home import NODE_KEY
@@ -32,13 +32,6 @@ TIMEOUT_S: Final = 10.0
 """A node that needs more seconds to report its state is too busy to be of use."""
 SLOW_S: Final = 2
 """A node on the same machine answers within milliseconds."""
-PREVIEW_DAYS: Final = 4
-"""A shorter credential for a preview ends with its pull request. `comity preview start` gives at most 72 hours."""
-CREDENTIAL_DAYS_MIN: Final = 14
-"""If fewer days are left, the doctor warns of a credential: there is time to issue the next one, even over a
-holiday."""
-LISTED_MAX: Final = 5
-"""Credentials that get a finding of their own. The others are only counted."""
 UNWITNESSED_S_MAX: Final = HOUR_S
 """Witnesses cosign within two minutes. An hour leaves room for their maintenance. The shipped alert waits as long."""
 _ROUTES: Final[dict[str, Callable[[NodeClient], Any]]] = {
@@ -216,26 +209,17 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def credentials(examined: Examination) -> Iterator[DoctorFinding]:
-    """Warn of credentials that end soon or have unknown classes, and of a missing credential for automation."""
+    """Warn of credentials with unknown classes, and of a missing one for automation. The health has their ends."""
     if not examined.runs:
         yield not_tried("credentials", _DOWN)
         return
-    member, now = examined.answers["status"]["member"], examined.clock.now()
+    member = examined.answers["status"]["member"]
     own = [row for row in examined.answers["credentials"] if row["member"] == member]
     held = [row for row in own if row["state"] == "in force"]
     # Only the newest credential of a subject, kind and realm is checked: it replaces the older ones.
     newest: dict[tuple[str, str, str], Any] = {}
     for row in sorted(held, key=lambda row: row["not_after"]):
         newest[row["subject"], row["subject_kind"], _realm(row)] = row
-    lasting = [row for row in newest.values() if not _is_for_pull_request(row)]
-    ending = [row for row in lasting if row["not_after"] < now + CREDENTIAL_DAYS_MIN * DAY_S]
-    for row in ending[:LISTED_MAX]:
-        where = "" if _realm(row) == PRODUCTION else f" in {_realm(row)}"
-        text = f"the credential for {row['subject_kind']}{where} expires on {date_of(row['not_after'])}"
-        yield warning("credentials", text, _renewal_command(row), about=row["subject"])
-    if len(ending) > LISTED_MAX:
-        text = f"{len(ending) - LISTED_MAX} more expire within {CREDENTIAL_DAYS_MIN} days"
-        yield warning("credentials", text, "comity credential list")
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
         text = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
@@ -244,47 +228,16 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
     # (node/facts/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
+    problems = examined.answers["status"].get("problems", ())
+    if any(problem["check"] == "credentials" and problem["verdict"] == "wrong" for problem in problems):
+        return
     if not any(row in held for row in for_production or automation):
         where = " in production" if for_production else ""
-        text = f"there is none for automation{where}"
         command = "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS"
-        newest_row = max(for_production or automation, key=lambda row: row["not_after"], default=None)
-        if newest_row is not None and newest_row["state"] == "expired":
-            text = f"the credential for automation{where} expired on {date_of(newest_row['not_after'])}"
-            command = _renewal_command(newest_row)
-        effect = "runs without a launch ticket cannot be decided"
-        yield warning("credentials", f"{text}: {effect}", command)
-    elif not ending and not unknown:
-        yield ok(
-            "credentials", f"{len(lasting)} in force, none of which expires within {CREDENTIAL_DAYS_MIN} days"
-        )
-
-
-def _renewal_command(credential: Any) -> str:
-    kind = credential["subject_kind"]
-    options = "--kind automation --node-key" if kind == "automation" else f"--kind {kind}"
-    return (
-        f"comity credential issue {options} --subject {credential['subject']} {_same_rights_options(credential)}"
-        f" --previous {credential['credential']}"
-    )
-
-
-def _is_for_pull_request(credential: Any) -> bool:
-    life: int = credential["not_after"] - credential["not_before"]
-    return _realm(credential) != PRODUCTION and life < PREVIEW_DAYS * DAY_S
-
-
-def _same_rights_options(credential: Any) -> str:
-    """Return the options by which the next credential allows the same as this one."""
-    terms: tuple[tuple[str, str, list[str]], ...] = (
-        ("--class", "classes", []),
-        ("--action", "actions", ["materialize"]),
-        ("--asset", "assets", [f"{credential['member']}/**"]),
-        ("--purpose", "purposes", []),
-        ("--realm", "realms", [PRODUCTION]),
-    )
-    unusual = ((option, credential[field]) for option, field, usual in terms if credential[field] != usual)
-    return " ".join(f"{option} {shlex.quote(value)}" for option, values in unusual for value in values)
+        text = f"there is none for automation{where}: runs without a launch ticket cannot be decided"
+        yield warning("credentials", text, command)
+    elif not unknown:
+        yield ok("credentials", f"{len(newest)} in force, none of which needs renewal")
 
 
 def _realm(credential: Any) -> str:
@@ -294,32 +247,22 @@ def _realm(credential: Any) -> str:
 
 
 def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check that the organization's owner policy names existing data classes, and that its standing consents last."""
+    """Check that the organization's owner policy names existing data classes."""
     if not examined.runs:
         yield not_tried("owner_policy", _DOWN)
         return
-    member, now = examined.answers["status"]["member"], examined.clock.now()
+    member = examined.answers["status"]["member"]
     publish = "comity owner-policy publish --consent CONSENT"
     own = next((row for row in examined.answers["owner_policies"] if row["member"] == member), None)
     if own is None:
         yield ok("owner_policy", "there is none: this organization is asked by its vote each time")
         return
-    has_warned = False
     if own["classes_unknown"]:
-        has_warned = True
         text = (
             f"it names {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
         )
         yield warning("owner_policy", text, publish)
-    for consent in own["consents"]:
-        if consent["mode"] == "standing" and consent["until"] < now + CREDENTIAL_DAYS_MIN * DAY_S:
-            has_warned = True
-            ends = "expired" if consent["until"] <= now else "expires"
-            text = f"the standing consent for {consent['data_class']} {ends} on {date_of(consent['until'])}"
-            yield warning(
-                "owner_policy", f"{text}: after that, each use needs this organization's vote", publish
-            )
-    if not has_warned:
+    else:
         yield ok("owner_policy", "every class that it consents for exists")
 
 

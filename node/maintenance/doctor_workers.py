@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from comity.node.client.ending_forms import NOTICE_S
 from comity.node.home.address import host_and_port
 from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
 from comity.node.home.worker_tokens import list_tokens
@@ -15,15 +16,13 @@ from comity.node.maintenance.doctor_machine import port_problem
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_values import date_of
 
-SOON_S: Final = 14 * 86_400
-"""The doctor warns of a certificate or token that ends within two weeks: time enough to bring a new one everywhere."""
 SHOWN_MAX: Final = 3
 PROCESSES: Final = Path("/proc")
 DAGSTER: Final = b"dagster"
 
 
 def workers(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check the port for workers, its certificate, and the ends of their tokens."""
+    """Check the port for workers, its certificate, and the files of their tokens."""
     config = examined.config
     if config is None:
         yield not_tried("workers", "it needs valid settings")
@@ -58,7 +57,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("workers", exc, f"comity config check --home {home.word}", about="certificate")
         return
     ends = int(certificate.not_valid_after_utc.timestamp())
-    if ends - examined.clock.now() < SOON_S:
+    if ends - examined.clock.now() < NOTICE_S:
         text = f"the certificate expires on {date_of(ends)}: " + (
             f"replace {config.workers_certificate_file}, which the node reads again within an hour"
             if config.workers_certificate_file
@@ -78,24 +77,10 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
-    now = examined.clock.now()
     try:
-        tokens = list_tokens(examined.home)
+        list_tokens(examined.home)
     except ConfigError as exc:
         yield wrong("workers", exc, about="tokens")
-        return
-    for token in tokens:
-        if token.ends - now < SOON_S:
-            text = f"its token expired on {date_of(token.ends)}"
-            command = f"comity worker revoke {token.name}"
-            if token.ends > now:
-                # The worker may still use it.
-                text = (
-                    f"its token expires on {date_of(token.ends)}: first give the worker a token with another name, or"
-                    " revoke this one if nobody needs it"
-                )
-                command = "comity worker issue NAME --asset PATTERN"
-            yield warning("workers", text, command, about=token.name)
 
 
 def separation(examined: Examination) -> list[DoctorFinding]:

@@ -130,7 +130,7 @@ def renew(
     hands = hands_of(hand)
     signer = hands[0].organization(organization_key, hands[0].coalition_id())
     card = read_card(hand.home.card)
-    authors = {within: _author(signer, within, organization_key) for within in hands}
+    authors = {within: author_in(signer, within, organization_key) for within in hands}
     held = {within: _counting_and_void(within, signer.member) for within in hands}
     void = [record for records in held.values() for record in records.void]
     wanted = _chosen_by_id(void, again)
@@ -153,7 +153,7 @@ def renew(
     _stage(hand.home, seeds, taken)
     for within, renewal in zip(authors, signed, strict=True):
         issued = (renewal.certificate, *renewal.anew.values())
-        _add_to_file(within.home, within.coalition(), newer, (*issued, *renewal.back))
+        add_to_file(within.home, within.coalition(), newer, (*issued, *renewal.back))
         if running:
             _publish(within, issued)
     write_card(hand.home.card, newer)
@@ -222,7 +222,8 @@ def _newer_card(
     )
 
 
-def _author(signer: Author, hand: Hand, named: KeyName | None) -> Author:
+def author_in(signer: Author, hand: Hand, named: KeyName | None) -> Author:
+    """The organization's author for one coalition. Raises: ConfigError: its key does not count there."""
     file = hand.coalition()
     author = replace(signer, coalition=file.coalition)
     keys = file.keys_of(author.member)
@@ -318,7 +319,7 @@ def _counting_and_void(hand: Hand, member: str) -> RecordsInForce:
         record
         for kind in kinds_with("signed_again")
         for record in known_records(hand, kind, member)
-        if record.header.authority is not None or _is_genuine(record, directory)
+        if record.header.authority is not None or is_genuine(record, directory)
     ]
     revoked = revoked_by(hand, member)
     keys = {key_id(key) for key in file.keys_of(member)}
@@ -334,7 +335,7 @@ def _counting_and_void(hand: Hand, member: str) -> RecordsInForce:
     return RecordsInForce(_in_force(counting, revoked), _in_force(void, revoked))
 
 
-def _is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
+def is_genuine(record: SignedRecord, directory: KeyDirectory) -> bool:
     """Whether an organization's key signed a record. The store may come from a backup that somebody else wrote."""
     try:
         verify(record, directory)
@@ -451,7 +452,7 @@ def _key_of(certificate: SignedRecord) -> PublicKey:
     return decode_body(certificate, NodeCertificate).key
 
 
-def _add_to_file(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
+def add_to_file(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:
     """Add records to the coalition file. A node reads them from it when it starts."""
     members = with_node(file.members, card)
     known = {record.id: record for record in (*file.records, *records)}

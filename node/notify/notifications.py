@@ -16,18 +16,24 @@ from urllib.parse import quote
 
 import trio
 
+from comity.node.client.ending_forms import HealthProblem
 from comity.node.core.core import CoalitionCore
+from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.facts.intent_status import is_open, standing_of
 from comity.node.home.config import Config
 from comity.node.notify.change_polling import Watch
+from comity.node.notify.health_changes import HealthChanges
 from comity.node.notify.webhook import Webhook
 from comity.node.views import intents_and_decisions, waiting_list
+from comity.node.views.health import health
 from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.invalidated_versions import own_wrong, wrong_version
 from comity.protocol.bodies.execution import Actuation, Intent
 
-Event: TypeAlias = Literal["waits", "held", "declined", "refused", "decided", "taken_back", "marked"]
+Event: TypeAlias = Literal[
+    "waits", "held", "declined", "refused", "decided", "taken_back", "marked", "health"
+]
 Json: TypeAlias = Any
 
 VERSION: Final = 1
@@ -234,13 +240,16 @@ class Notifier:
 
     Attributes:
         page: returns the address of the web page, for links; empty if there is none.
+        seen: returns what the transport has seen of other nodes.
     """
 
     service: Service
     watch: Watch
     config: Config
     page: Callable[[], str]
+    seen: Callable[[], Mapping[str, PeerConnection]] = dict
     _changes: IntentChanges = field(default_factory=IntentChanges)
+    _health: HealthChanges = field(default_factory=HealthChanges)
 
     async def begin(self) -> None:
         """Record the present situation, before the node does anything."""
@@ -268,6 +277,21 @@ class Notifier:
             # Decided intents are looked up only now: their reasons cost more than the rest of a look.
             causes = await self.service.call(_causes, core, news.row)
             webhook.put(self._message(news, causes, core.clock.now()), news.row["member"])
+        if not self._health.is_time(trio.current_time()):
+            return
+        problems = await self.service.call(health, core, self.service.connected(), self.seen())
+        if (lasting := self._health.news(problems, trio.current_time())) is not None:
+            webhook.put(self._health_message(lasting), self.config.member)
+
+    def _health_message(self, problems: list[HealthProblem]) -> Json:
+        """It has the fields of the other events, too, so that a receiver needs no change."""
+        core, member = self.service.core, self.config.member
+        row: dict[str, Json] = dict.fromkeys(
+            ("intent", "standing", "requester", "purpose", "realm", "run"), ""
+        )
+        row |= {"member": member, "at": 0, "assets": []}
+        message = self._message(IntentNews("health", row), [], core.clock.now())
+        return message | {"page": self.page(), "coalition": core.name, "problems": problems}
 
     def _message(self, news: IntentNews, causes: Json, now: int) -> Json:
         row = news.row

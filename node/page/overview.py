@@ -25,9 +25,9 @@ from comity.node.facts.listing_quotas import fair_share
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import DAY_S, filed_of
-from comity.node.views import intents_and_decisions, node_state
-from comity.node.views.credential_expiry import NOTICE_S, credential_ends
+from comity.node.views import intents_and_decisions
 from comity.node.views.exports import export_states
+from comity.node.views.health import health
 from comity.node.views.intents_and_decisions import decision_row
 from comity.node.views.invalidated_versions import own_wrong
 from comity.node.views.outflow import Exit, Outflow
@@ -37,7 +37,6 @@ from comity.protocol.deciding.column_classes import PLAIN
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import is_decision
 
 DAYS: Final = 30
@@ -170,28 +169,14 @@ def _coalition_health(
     """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
         return None
-    status = node_state.status(core, connected, (), seen)
-    ends = min(filter(None, credential_ends(core, status["now"]).values()), default=0)
-    problems = [
-        not status["quorum_reachable"] and (status["undecidable"] or "nothing can be decided now"),
-        not status["governance_complete"] and "the rules have not arrived, so your node cannot vote",
-        not status["engine_accepted"] and "the coalition does not accept your node's version of Comity",
-        not status["votes"] and "your node does not vote now",
-        0 < ends < status["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
-    ]
-    for member in status["members"]:
-        problem = member["problem"] or ("" if member["connected"] else "it cannot be reached")
-        problems.append(problem and f"{member['member']}: {problem}")
-        problems.append(
-            member["misbehaviour"]["count"] > 0 and f"{member['member']} has signed contradicting records"
-        )
-    witnesses = log["witnesses"] if (log := status.get("log")) else []
-    problems += [f"witness {row['witness']}: {row['problem']}" for row in witnesses if row["problem"]]
     where = f"{core.name}: " if core.coalitions.are_several else ""
-    out = [f"{row['name']}: {row['problem']}" for row in status["coalitions_out"]]
+    problems = [
+        problem if problem["check"] == "coalition" else problem | {"sentence": where + problem["sentence"]}
+        for problem in health(core, connected, seen)
+    ]
     return {
         "name": core.name,
-        "problems": [f"{where}{text}" for text in problems if text] + out,
+        "problems": problems,
         "changes": sum(proposal["state"] in ("signing", "ballot") for proposal in proposals(core)),
         "wrong": sum(version.newest for version in own_wrong(core)),
     }

@@ -21,21 +21,25 @@ from comity.attestation.authority.credentials import widened
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S, HOUR_S
+from comity.node.coalition.founding import certificate_for
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import companion, load_holder_key
 from comity.node.home.signing_devices import KeyName
 from comity.node.messages.validation_errors import misfit
 from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now, whole_subject
-from comity.protocol.bodies.governance import Credential, PublicKey, Revocation
+from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
 from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import Code, has_form, pattern_within
+from comity.protocol.writing.identifiers import PRODUCTION, Code, has_form, pattern_within
 from comity.protocol.writing.spelling import whole_pattern, with_article
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import RevocationEntry
 
+DAYS: Final = 90
+"""The usual life of a credential."""
 POLL_S: Final = 0.2
 """Time between two checks of whether a revocation is effective."""
 
@@ -62,7 +66,8 @@ class CredentialOptions:
     assets: tuple[str, ...] = ()
     purposes: tuple[str, ...] = ()
     realms: tuple[str, ...] = ("production",)
-    days: int = 90
+    days: int = 0
+    """0 stands for `DAYS`. The node's own credential for production then lasts as long as its certificate."""
     delegations: int = 0
     previous: str = ""
     hours: int = 0
@@ -109,6 +114,8 @@ def sign_credential(
     readable = hand.within(author.coalition).domains_told() if reads else ()
     assets = patterns_of(author.member, reads, makes, readable or [author.member])
     body = _body(author.member, wish, assets, _subject_key(hand, wish), above)
+    if wish.node_key and not (wish.days or wish.hours or under) and PRODUCTION in wish.realms:
+        body = replace(body, not_after=max(body.not_after, _certificate_end(hand, body.key)))
     if wish.previous:
         body = replace(body, previous=_previous(hand, wish))
     if above is not None:
@@ -118,6 +125,11 @@ def sign_credential(
             raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {hint}")
     record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
     return record, body
+
+
+def _certificate_end(hand: Hand, key: PublicKey) -> int:
+    record = certificate_for(hand.coalition().records, hand.config().node, key, now())
+    return decode_body(record, NodeCertificate).not_after if record is not None else 0
 
 
 def _require_issuing_key(hand: Hand, above: SignedRecord) -> None:
@@ -162,7 +174,10 @@ def _body(
     member: str, wish: CredentialOptions, assets: Iterable[str], key: PublicKey, above: SignedRecord | None
 ) -> Credential:
     at = now()
-    not_before, not_after = at - BEFORE_S, at + (wish.hours * HOUR_S if wish.hours else wish.days * DAY_S)
+    not_before, not_after = (
+        at - BEFORE_S,
+        at + (wish.hours * HOUR_S if wish.hours else (wish.days or DAYS) * DAY_S),
+    )
     if above is not None:
         limits = credential_body(above)
         not_before = max(not_before, limits.not_before)
@@ -254,7 +269,7 @@ class StateBeforeRevocation:
     """The state of a credential before its revocation, as the local node knows it.
 
     Attributes:
-        others: ids of the other credentials that the same key holds and can use, if it is the key of an automation.
+        others: ids of the other credentials that the same key holds and can use.
     """
 
     subject: str = ""
@@ -284,12 +299,10 @@ def standing_before(hand: Hand, named: str) -> StateBeforeRevocation:
         other["credential"]
         for other in rows
         if other["credential"] != wanted
-        and (other["key"], other["subject_kind"]) == (row["key"], "automation")
+        and (other["key"], other["subject_kind"]) == (row["key"], row["subject_kind"])
         and other["state"] in {"in force", "replaced"}
     ]
-    return StateBeforeRevocation(
-        row["subject"], row["state"] == "revoked", automation, tuple(others) if automation else ()
-    )
+    return StateBeforeRevocation(row["subject"], row["state"] == "revoked", automation, tuple(others))
 
 
 def awaited_revocation(

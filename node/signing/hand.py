@@ -244,13 +244,31 @@ class Hand:
     def credential(self, named: str) -> SignedRecord:
         """A credential, by its file or by its id at the local node, which may be shortened.
 
+        After its end it stands for the credential that has renewed it, so people keep using their files.
+
         Raises:
             ConfigError: the record is not a credential.
             NodeError: the node does not answer, or does not know the record.
         """
         record = self.record(named, "credential")
-        credential_body(record)
-        return record
+        return record if now() < credential_body(record).not_after else self._renewal_of(record)
+
+    def _renewal_of(self, ended: SignedRecord) -> SignedRecord:
+        from comity.node.client import NodeError
+
+        try:
+            rows = self.within(ended.header.coalition).reader().credentials()
+        except (NodeError, ConfigError):
+            return ended
+        by_id = {row["credential"]: row for row in rows}
+        for row in (row for row in rows if row["state"] == "in force"):
+            before = row
+            while (earlier := by_id.get(before.get("previous") or "")) and earlier["key"] == row["key"]:
+                if earlier["state"] not in ("expired", "replaced"):
+                    break
+                if (before := earlier)["credential"] == ended.id.hex():
+                    return self.record(row["credential"])
+        return ended
 
     def id_of(self, text: str, *kinds: str) -> str:
         """The whole id of a record that the local node holds, from the first digits of the id.

@@ -68,7 +68,7 @@ class Database:
         seconds: Callable[[], float] = time.time,
         upgrading: Callable[[int], object] = lambda _: None,
     ) -> None:
-        self._path = path
+        self.path = path
         self._seconds = seconds
         self._translated = TranslatedErrors(path)
         self._write_lock = threading.RLock()
@@ -110,13 +110,13 @@ class Database:
     def _connect(self) -> sqlite3.Connection:
         with ExitStack() as undo:
             connection = sqlite3.connect(
-                self._path, timeout=BUSY_MS_MAX / 1_000, isolation_level=None, check_same_thread=False
+                self.path, timeout=BUSY_MS_MAX / 1_000, isolation_level=None, check_same_thread=False
             )
             undo.callback(connection.close)
             connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
             (mode,) = connection.execute("PRAGMA journal_mode=WAL").fetchone()
             if mode != "wal":
-                raise StoreError(f"store {self._path}: this file system cannot hold a write-ahead log")
+                raise StoreError(f"store {self.path}: this file system cannot hold a write-ahead log")
             for pragma in (
                 "synchronous=NORMAL",
                 # On macOS the ordinary sync stops at the cache of the drive.
@@ -140,13 +140,13 @@ class Database:
             if not tables:
                 self._create()
             elif "facts" not in tables:
-                raise StoreError(f"{self._path} is a database, but not a store of Comity")
+                raise StoreError(f"{self.path} is a database, but not a store of Comity")
             schema = self._fact("schema")
-            require_schema(self._path, schema)
+            require_schema(self.path, schema)
             if schema != str(SCHEMA):
                 upgrade(self._writer, int(schema), upgrading)
                 self._set_fact("schema", str(SCHEMA))
-            state = self._path.stat()
+            state = self.path.stat()
             incarnation, opened = bytes.fromhex(self._fact("incarnation")), self._fact("opened")
             here, running = f"{state.st_ino}", boot()
             if opened not in (f"{here} closed", f"{here} {running}"):
@@ -168,7 +168,7 @@ class Database:
         if row is None and name == _COPIED:
             return ""
         if row is None:
-            raise StoreError(f"store {self._path} does not say its {name}")
+            raise StoreError(f"store {self.path} does not say its {name}")
         return str(row[0])
 
     def _set_fact(self, name: str, value: str) -> None:
@@ -187,7 +187,7 @@ class Database:
                 for end in (self._lock.release, self._writer.close, self._reader.close):
                     after.callback(end)
                 with self.batch(durable=True):
-                    self._set_fact("opened", f"{self._path.stat().st_ino} closed")
+                    self._set_fact("opened", f"{self.path.stat().st_ino} closed")
 
     def maintain(self) -> None:
         """Do the maintenance that would otherwise delay a write.
@@ -195,7 +195,7 @@ class Database:
         Call it every few seconds, from a worker thread.
         """
         if self._closed:
-            raise StoreError(f"store {self._path} is closed")
+            raise StoreError(f"store {self.path} is closed")
         # On a connection of its own, so that neither readers nor writers wait while pages are copied.
         with self._translated, closing(self._connect()) as connection:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")

@@ -113,6 +113,7 @@ class Metrics:
         self.started = self._gauge("comity_start_timestamp_seconds")
         self.certificate_expires = self._gauge("comity_certificate_expires_timestamp_seconds")
         self.credential_expires = self._level("comity_credential_expires_timestamp_seconds")
+        self.problems = self._level("comity_problems")
         self._gauge("comity_info").labels(__version__).set(1)
 
     def _tally(self, name: str) -> Tally:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,7 +21,8 @@ from comity.node.core.service import Service
 from comity.node.facts.held_run_lookup import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
-from comity.node.views.credential_expiry import credential_ends
+from comity.node.views.endings import credential_ends
+from comity.node.views.health import CHECKS, health
 from comity.node.views.invalidated_versions import STATES, own_wrong
 from comity.node.views.log_state import log_status
 from comity.node.views.member_problems import proofs_held, undecidable, voting_members
@@ -54,6 +55,7 @@ class _Standing:
     certificate_expires: int
     credential_expires: dict[str, int]
     logs: dict[str, LogStatus]
+    problems: Counter[str]
 
 
 class Facts:
@@ -63,6 +65,7 @@ class Facts:
         stores: returns the files of the stores.
         queue: returns how many calls wait for the worker's thread.
         known: returns how many nodes the other members have.
+        seen: returns what the transport of a coalition has seen of other nodes.
     """
 
     def __init__(
@@ -73,12 +76,14 @@ class Facts:
         stores: Callable[[], Iterable[Path]],
         queue: Callable[[], int],
         known: Callable[[], int],
+        seen: Callable[[Service], Mapping[str, PeerConnection]] = lambda _: {},
     ) -> None:
         self._metrics = metrics
         self._service = service
         self._stores = stores
         self._queue = queue
         self._known = known
+        self._seen = seen
         self._turn = trio.Lock()
         self._text = b""
         self._dropped = 0
@@ -108,7 +113,8 @@ class Facts:
         async with self._turn:
             if time.monotonic() - self._read_at >= FRESH_S:
                 waiting = self._queue()
-                self._set_gauges(await self._service.call(_standings, self._service), waiting)
+                seen = {service: self._seen(service) for service in self._service.all()}
+                self._set_gauges(await self._service.call(_standings, self._service, seen), waiting)
                 self._text = await trio.to_thread.run_sync(generate_latest, self._metrics.registry)
                 self._read_at = time.monotonic()
             return self._text
@@ -142,6 +148,9 @@ class Facts:
         metrics.set_back.set(any(log["set_back"] for _, log in logs))
         metrics.certificate_expires.set(min(part.certificate_expires for part in parts))
         metrics.credential_expires.set(_least(part.credential_expires for part in parts))
+        metrics.problems.set(
+            dict.fromkeys(CHECKS, 0) | dict(sum((part.problems for part in parts), Counter[str]()))
+        )
         metrics.clock.set(core.clock.seconds())
         metrics.started.set(core.clock.started)
         dropped = lines_dropped()
@@ -165,8 +174,9 @@ def _disk_space(store: Path) -> tuple[int, int]:
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
-def _standings(service: Service) -> list[_Standing]:
-    return [_standing(service.of(core)) for core in service.core.coalitions.present()]
+def _standings(first: Service, seen: Mapping[Service, Mapping[str, PeerConnection]]) -> list[_Standing]:
+    services = map(first.of, first.core.coalitions.present())
+    return [_standing(service, seen.get(service, {})) for service in services]
 
 
 def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
@@ -174,7 +184,7 @@ def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
     return dict(sorted((pair for by_key in values for pair in by_key.items()), reverse=True))
 
 
-def _standing(service: Service) -> _Standing:
+def _standing(service: Service, seen: Mapping[str, PeerConnection]) -> _Standing:
     core = service.core
     epoch, now, own = core.holdings.epoch, core.clock.now(), core.identity.member
     reachable = service.connected() | {own}
@@ -198,6 +208,7 @@ def _standing(service: Service) -> _Standing:
         oldest_s=now - min(since, default=now),
         certificate_expires=certificate_end(core) or 0,
         credential_expires=credential_ends(core, now),
+        problems=Counter[str](problem["check"] for problem in health(core, service.connected(), seen)),
         logs={core.name if is_unique else core.coalition.hex()[:8]: log} if (log := log_status(core)) else {},
     )
 

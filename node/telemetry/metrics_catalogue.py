@@ -261,17 +261,22 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
         ),
         Metric(
             "comity_certificate_expires_timestamp_seconds",
-            "The time at which the certificate in use expires, or 0 if there is none. The node uses a renewed "
-            "certificate after a restart.",
-            trouble="It is less than two weeks away. Run `comity coalition sign`.",
+            "The time at which the certificate in use expires, or 0 if there is none.",
+            trouble="It is less than two weeks away. Run `comity renew`.",
         ),
         Metric(
             "comity_credential_expires_timestamp_seconds",
-            "The time at which this organization's next credential expires, or 0. Credentials that have a "
-            "successor, are revoked, or last less than a week do not count. One that lasts less than eight "
-            "weeks counts only in its last quarter.",
+            "The time at which this organization's next credential expires or has expired, or 0. Credentials that "
+            "have a successor, are revoked or let end, or last less than a week do not count. One that lasts less "
+            "than four weeks counts only in its second half.",
             {"kind": "`agent`, `automation` or `person`"},
-            trouble="It is less than two weeks away. Run `comity node doctor`.",
+            trouble="It is less than two weeks away. Run `comity renew`.",
+        ),
+        Metric(
+            "comity_problems",
+            "The problems that `comity node status`, the web page and the doctor show, in all coalitions.",
+            {"check": "the doctor's check, such as `credentials`, `ends` or `peer`"},
+            trouble="It is above 0. Run `comity node status`.",
         ),
         Metric("comity_info", "Always 1.", {"version": "the version of Comity"}),
     ),

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from comity.node.client.answers import CoalitionOut, Misbehaviour
 
 JOIN: Final = "comity coalition join FILE"
-SIGN_AGAIN: Final = "comity coalition sign"
+SIGN_AGAIN: Final = "comity renew"
 RENEW: Final = "comity key renew --organization-key FILE"
 
 LAST_DATE: Final = 253_402_300_799
@@ -149,12 +149,10 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
     has_newer = (
         newest is not None and certificate is not None and newest.header.number > certificate.header.number
     )
-    is_renewed = has_newer and newest is not None and newest.body.key == identity.author.signer.public
     if ends is not None and ends <= now:
-        ended = f"the certificate of this node ended on {date_of(ends)}, so its votes do not count"
-        if is_renewed:
-            return MemberProblem(f"{ended}: restart the node, which then uses its new certificate")
-        return MemberProblem(f"{ended}: renew it, and restart the node", SIGN_AGAIN)
+        return MemberProblem(
+            f"the certificate of this node ended on {date_of(ends)}, so its votes do not count", SIGN_AGAIN
+        )
     if certificate is not None and not is_rooted(certificate, core.holdings):
         dropped = "the organization has dropped the key that signed this node's certificate, so its votes do not count"
         if any(
@@ -169,12 +167,7 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
             f"another node runs with the identity of this one, {identity.node}, perhaps from a copy of its directory."
             " Stop one of them at once: they contradict each other",
         )
-    if ends is not None and is_renewed:
-        return MemberProblem(
-            f"this node still uses its old certificate, which ends on {date_of(ends)}: restart the node, which then"
-            " uses its new certificate"
-        )
-    if has_newer:
+    if has_newer and newest is not None and newest.body.key != identity.author.signer.public:
         return MemberProblem(
             f"the organization has certified a newer key for {identity.node}. If this node directory has the new key,"
             " restart the node. If the node was restored elsewhere, stop this one for good: the two contradict each"
@@ -195,8 +188,8 @@ def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | No
     ended = [r.body.not_after for r in ended_certificates(core.holdings, now) if r.member == member]
     if ended:
         return MemberProblem(
-            f"its certificate, as it is held here, ended on {date_of(max(ended))}. Its organization has to sign a new"
-            " one and restart its node, which then brings the certificate here by itself",
+            f"its certificate, as it is held here, ended on {date_of(max(ended))}. Its organization has to renew it."
+            " Its node then brings the new one here by itself",
             SIGN_AGAIN,
         )
     return MemberProblem(

@@ -59,7 +59,8 @@ def decided(
     deadline = client.clock() + wait_max_s
     # The first wait is short, so that people soon read what the work waits for.
     answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S), policies=policies))
-    for warning in answer.warnings:
+    warned = answer.warnings
+    for warning in warned:
         client.warn(warning)
     pause_s, reported_needs = PAUSE_S_MIN, ""
     while _may_change(answer):
@@ -79,6 +80,8 @@ def decided(
         if answered_at_once:
             client.pause(min(pause_s, max(0.0, deadline - client.clock())))
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
+    for warning in (warning for warning in answer.warnings if warning not in warned):
+        client.warn(warning)
     return answer
 
 

@@ -64,7 +64,7 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
     if export := next(iter(unlisted.values()), None):
         sentence = (
             f"the table that {name} returned is written without {columns_in_words(list(unlisted))}, because `keep` does"
-            f" not list them. To decide on them, run `{export.review}`."
+            f" not list them. To decide on them, run {export.review_for(list(unlisted))}."
         )
         yield logging.WARNING, sentence
     if undeclared:

@@ -498,7 +498,7 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
     sentences: list[str] = []
     if unlisted and permitted.export is not None:
         sentences.append(
-            f"{_dropped_columns_text(unlisted)}: not listed in `keep`. Run `{permitted.export.review}`"
+            f"{_dropped_columns_text(unlisted)}: not listed in `keep`. Run {permitted.export.review_for(unlisted)}"
         )
     if undeclared:
         sentences.append(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
+from comity.node.client.export_forms import REVIEW
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
 from comity.protocol.writing.spelling import assets_as_written
@@ -63,6 +64,8 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
     if export.kind == "unlisted":
         text = f"it is a closed export, and nobody has listed the columns that may leave{has}"
         cure = "or add `keep = [...]` to its entry and publish the policy"
+        if export.review != REVIEW:
+            cure += ". A list counts once your partners have signed it: `comity coalition proposals`"
         raise unwritable("export_unlisted", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
 
 

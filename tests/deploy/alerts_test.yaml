@@ -146,15 +146,31 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: The certificate of the node at n expires in 13d 23h 50m 0s.
+              summary: The certificate of the node at n expires within two weeks, or has expired.
               runbook: docs/troubleshooting.md#certificate-expires
       - alertname: ComityCredentialEnds
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, kind: automation}
             exp_annotations:
-              summary: A credential of the kind automation of the organization at n expires in 13d 23h 50m 0s.
+              summary: A credential of the kind automation of the organization at n expires within two weeks, or has expired.
               runbook: docs/troubleshooting.md#credential-expires
+
+  - name: a waiver that has ended
+    interval: 1m
+    input_series:
+      - {series: 'comity_problems{job="comity",instance="n",check="ends"}', values: "1x20"}
+      - {series: 'comity_problems{job="comity",instance="n",check="workers"}', values: "0x20"}
+      - {series: 'comity_problems{job="comity",instance="n",check="peer"}', values: "1x20"}
+    alert_rule_test:
+      - {alertname: ComityRenewalIsDue, eval_time: 4m, exp_alerts: []}
+      - alertname: ComityRenewalIsDue
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: comity, instance: n, check: ends}
+            exp_annotations:
+              summary: "The node at n needs a renewal or a confirmation: ends."
+              runbook: docs/troubleshooting.md#something-else-expires
 
   - name: a disk that fills
     interval: 1m

@@ -518,12 +518,13 @@ def test_audit_mode_notes_the_columns_and_withholds_nothing():
 
 
 @pytest.mark.slow
-def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path):
+def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, caplog):
     with studies() as here:
         north, institute = here.member(NORTH), here.member(INSTITUTE)
         at_home = {
             "narrower": keeping("id", more='keep_personal = ["holder"]'),
             "shared": keeping("ID", "ward", "email", more='keep_personal = ["holder"]'),
+            "only_in_study": keeping("id"),
             "**": "internal",
         }
         here.found("home", [north], closed(at_home), PERSONAL_RULE)
@@ -531,12 +532,16 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path):
         in_study = {
             "narrower": keeping("id"),
             "shared": keeping("id", more=lines),
+            "only_in_study": keeping("id", "ward"),
             "result": keeping("id", "holder", more='plain = ["holder"]'),
         }
         here.found("study", [north, institute], closed(in_study), PERSONAL_RULE)
         write(north, "people", PEOPLE.drop(columns="email"))
         assert list(make(north, "shared", "people")) == ["id", "holder"]
         assert list(make(north, "narrower", "people")) == ["id"]
+        caplog.clear()
+        make(north, "only_in_study", "people", lambda people: people[["id", "ward"]])
+        assert "To decide on them, run `comity policy review`." in caplog.text
         stop = refusal(north, "narrower", "people", lambda people: people.assign(id="zorb@mail.example"))
         assert "`comity policy publish --coalition study`" in stop
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]

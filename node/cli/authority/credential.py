@@ -13,7 +13,6 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
-    DaysOption,
     ListOptions,
     OutOption,
     SigningOptions,
@@ -141,7 +140,14 @@ def issue(
     rows_per_answer: RowsOption = 0,
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
-    days: DaysOption = 90,
+    days: Annotated[
+        int | None,
+        number(
+            1,
+            3_650,
+            "Days for which it is valid. Default: 90, or with --node-key as long as the certificate.",
+        ),
+    ] = None,
     delegations: Annotated[
         int, number(0, 7, "The number of further delegations that are allowed below it.")
     ] = 0,
@@ -173,7 +179,7 @@ def issue(
         assets=tuple(asset or ()),
         purposes=tuple(purpose or ()),
         realms=tuple(realm or ("production",)),
-        days=days,
+        days=days or 0,
         delegations=delegations,
         previous=previous,
         reads=tuple(read or ()),
@@ -340,6 +346,10 @@ def revoke(
                 f"  runs without a ticket now use the newest credential that is left: {left}"
                 if left
                 else "  this node has no other credential for runs without a ticket"
+            )
+        for other in () if before.automation else before.others:
+            console.print(
+                f"  the same key still holds another credential: comity credential revoke {other[:16]}"
             )
         if reach is not None:
             console.print(f"  {_revocation_progress(reach)}")

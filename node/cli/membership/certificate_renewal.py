@@ -57,8 +57,6 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
                 out.print(f"{row['name']}: nothing was renewed: {row['problem']}.")
             else:
                 out.print(f"{row['name']}: the node {done}, which is valid until {when(row['until'])}.")
-        if any(row["renewed"] for row in rows):
-            out.print("Restart the node. Until then it uses the old certificates.")
 
     show({"certificates": rows}, at.as_json, say)
     if any(row["problem"] for row in rows):

@@ -178,7 +178,7 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
         f"comity credential issue --coalition {word(file.name)} --kind automation --node-key --subject {AUTOMATION}"
         f" --class {proposed or 'CLASS'}"
     )
-    question = f"Your pipelines need a credential in it. Issue one to this node, as {proposed}, for 90 days?"
+    question = f"Your pipelines need a credential in it. Issue one to this node, as {proposed}?"
     if automation or (proposed and at.can_ask and typer.confirm(question, default=True)):
         try:
             value["credential"] = _issue(at, hand, proposed)

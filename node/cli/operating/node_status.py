@@ -23,6 +23,7 @@ app = new_app()
 
 POLL_S: Final = 0.2
 WITHIN_S_MAX: Final = 3_600.0
+_PRINTED_APART: Final = ("quorum", "node", "engine", "peer", "log", "coalition")
 
 
 @command(
@@ -241,6 +242,13 @@ def _say_status(out: Console, status: NodeStatus) -> None:
             _say_misbehaviour(out, member["member"], member["misbehaviour"], counted=member["counted"])
     for name, proofs in status["misbehaviour_of_others"].items():
         _say_misbehaviour(out, name, proofs, counted=True)
+    # The lines above have the problems of members and votes.
+    for problem in (
+        problem for problem in status.get("problems", ()) if problem["check"] not in _PRINTED_APART
+    ):
+        out.print(f"Problem: {problem['sentence']}.")
+        if problem["command"]:
+            out.print(f"  {problem['command']}")
     if log := status.get("log"):
         _say_log(out, log)
     listed = ", ".join(f"{count} {standing}" for standing, count in status["intents"].items())

@@ -42,7 +42,7 @@ UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
 """The lines that decide on a column even if it is personal."""
-_LINES_BY_STATE: Final = {"kept": "`plain`", "kept_personal": "`keep_personal`", "replaced": "a replacement"}
+_LINES_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal", "replaced": "mask"}
 _UNRUN: Final = "run the export once, to show its values"
 _QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
 
@@ -78,7 +78,7 @@ class _Review:
 
 
 def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: bool) -> None:
-    at = in_coalition(at)
+    is_for_all, at = not at.coalition, in_coalition(at)
     hand = at.hand()
     held = hand.coalition()
     path = named or _policy_path(hand, held)
@@ -98,7 +98,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     if not at.as_json:
         _say_unpublished(out, reviews, has_partners=has_partners)
     if check or not (yes or at.can_ask):
-        _list(at, reviews, exports, check=check)
+        _list(at, reviews, exports, _undecided_in(elsewhere), check=check, is_for_all=is_for_all)
         return
     for review in reviews:
         _decide(None if at.as_json else out, review, policy, yes=yes)
@@ -116,7 +116,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     was_in_force = any(has_effect_of(source, other) for other in policies_of(held, held.epochs[-1]).values())
     publish_project(at, [path], None, yes=yes or was_in_force)
     if not at.as_json:
-        _say_unlisted(out, elsewhere)
+        _say_elsewhere(out, _undecided_in(elsewhere))
 
 
 def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
@@ -159,7 +159,7 @@ def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition:
         else:
             column.decision, column.reason = (
                 "withhold",
-                f"but {coalition} has {_LINES_BY_STATE[state]} for it",
+                f"to do as in {coalition}, type: {_LINES_BY_STATE[state]} {word(column.name)}",
             )
 
 
@@ -174,13 +174,19 @@ def _say_unpublished(out: Console, reviews: list[_Review], *, has_partners: bool
     out.print("  To publish them, run: comity policy publish")
 
 
-def _say_unlisted(out: Console, elsewhere: list[tuple[CoalitionFile, ExportState]]) -> None:
-    unlisted = defaultdict[str, list[str]](list)
+def _undecided_in(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[str, list[str]]:
+    """By the name of another coalition: its closed exports with columns that its rules in force do not decide on."""
+    undecided = defaultdict[str, list[str]](list)
     for coalition, export in elsewhere:
-        if export.kind == "unlisted" and not export.is_unseen:
-            unlisted[coalition.name].append(assets_as_written(export.asset.partition("/")[2]))
-    for name, assets in unlisted.items():
-        out.print(f"{name} has no list for {first_of(assets)} yet. Run: {REVIEW} --coalition {word(name)}")
+        if export.is_undecided and export.kind != "open":
+            undecided[coalition.name].append(assets_as_written(export.asset.partition("/")[2]))
+    return undecided
+
+
+def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
+    for name, assets in undecided.items():
+        review = f"{REVIEW} --coalition {word(name)}"
+        out.print(f"The rules of {name} have not decided on all columns of {first_of(assets)}. Run: {review}")
 
 
 def _review_of(export: ExportState, policy: PolicyText) -> _Review:
@@ -218,11 +224,19 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
 
 def _values_in_words(column: ExportColumn) -> str:
     if column.has_stopped:
-        return "personal: they stopped the last run"
+        return "personal values, which stopped the last run"
     return column.shape.in_words() if column.shape else "not seen"
 
 
-def _list(at: SigningOptions, reviews: list[_Review], exports: Exports, *, check: bool) -> None:
+def _list(
+    at: SigningOptions,
+    reviews: list[_Review],
+    exports: Exports,
+    elsewhere: dict[str, list[str]],
+    *,
+    check: bool,
+    is_for_all: bool,
+) -> None:
     undecided = [review for review in reviews if review.is_undecided]
     rows = [
         {
@@ -238,13 +252,14 @@ def _list(at: SigningOptions, reviews: list[_Review], exports: Exports, *, check
         for review in undecided:
             _say_review(out, review)
         _say_rest(out, reviews, exports)
+        _say_elsewhere(out, elsewhere)
         if undecided and not check:
             out.print(
                 "Nothing was changed. Run the command at a terminal, or accept all proposals with --yes."
             )
 
-    show({"undecided": rows, "unread": exports.unread}, at.as_json, say)
-    if undecided:
+    show({"undecided": rows, "unread": exports.unread, "elsewhere": elsewhere}, at.as_json, say)
+    if undecided or (elsewhere and is_for_all):
         raise typer.Exit(NEGATIVE)
 
 
@@ -273,6 +288,8 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided:
         out.print(f"Undecided: {first_of(undecided)}. No undecided column leaves in a closed export.")
+    elif not any(review.export.columns or review.export.is_unseen for review in reviews):
+        out.print("No export has run yet. Run your pipeline once, and repeat this command.")
     else:
         out.print(
             "All columns of the exports that have run are decided. A run warns if another asset seems to send data."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from operator import itemgetter
 from typing import Annotated, Literal
 
 from comity.node.cli.rules.record import deliver
@@ -144,6 +145,14 @@ def withdraw_transition(
         rows = hand.reader().transitions()
         if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
             warnings.append(f"{short(taken)} was withdrawn before: nothing changes")
+        # A renewal leaves the earlier record in force until its end.
+        terms = itemgetter("member", "type", "asset", "purpose", "tier_to", "to")
+        same = {terms(row) for row in rows if row["transition"] == taken}
+        for row in (row for row in rows if terms(row) in same and row["transition"] != taken):
+            if row["state"] == "in force":
+                warnings.append(
+                    f"the same is still in force: comity transition withdraw {row['transition'][:16]}"
+                )
     warn(warnings, strict=False)
     sentence = f"{signed.header.member} withdraws {short(taken)}."
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)

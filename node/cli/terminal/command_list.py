@@ -9,6 +9,7 @@ GROUPS: Final = {
     "Daily work": {
         "init": "Set up your organization's node and its first rules.",
         "node": "Start, stop, check, back up and restore a node.",
+        "renew": "Renew certificates, credentials and consents.",
         "policy": "Write, test and publish rules, such as masking rules.",
         "audit-mode": "See what policy would change, without enforcing it.",
         "why": "Explain what happened to a run, an asset or a column.",

@@ -14,7 +14,14 @@ from typing import Final
 from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.automation_credentials import automation_in, automation_of, realm_under, usual_realm
+from comity.node.facts.automation_credentials import (
+    automation_in,
+    automation_of,
+    last_automation,
+    realm_under,
+    renewed,
+    usual_realm,
+)
 from comity.node.facts.revocations import state_of
 from comity.node.facts.unconfirmed_restore import require_confirmed
 from comity.node.messages.escaping import word
@@ -25,6 +32,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import VerifiedRecord
 
 PREVIEW: Final = "preview/"
@@ -123,6 +131,14 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
     if form.credential:
         wanted = _credential_named(core, form.credential)
     wanted = defaults.credential if wanted is None else _counterpart(core, wanted)
+    if wanted is None and (last := last_automation(core)) is not None:
+        home = f" --home {word(core.home.absolute())}" if core.home is not None else ""
+        raise Refused(
+            "credential_missing",
+            f"the node's credential for automation{_in_coalition(core)} expired on {date_of(last.body.not_after)}",
+            422,
+            f"renew it on the node's machine: comity renew{home}",
+        )
     if wanted is None:
         raise Refused(
             "credential_missing",
@@ -202,7 +218,8 @@ def _coalition_option(core: CoalitionCore) -> str:
 def _credential_named(core: CoalitionCore, text: str) -> bytes:
     """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
     if not text.startswith(PREVIEW):
-        return id_in_form(text, "credential")
+        named = id_in_form(text, "credential")
+        return renewed(core.coalitions.holder(named, core), named)
     credential = automation_in(core, text)
     if credential is None:
         name = word(text.removeprefix(PREVIEW))

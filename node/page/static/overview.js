@@ -110,11 +110,11 @@ function exportColumns({ asset, coalition, columns: byState }) {
 }
 
 function health({ coalitions, audit_mode: patterns }) {
-  const problems = [...new Set(coalitions.flatMap((each) => each.problems))];
+  const problems = [...new Map(coalitions.flatMap((each) => each.problems).map((problem) => [problem.sentence, problem])).values()];
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => `${problem}.`))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, `${problem.sentence}. `, problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
     patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end ASSET"), " enforces them.") : null,
-    el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its disk, keys and settings."),
+    el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its keys and settings."),
   ];
 }
 

@@ -144,6 +144,7 @@ READER = [
         "/v1/releases",
         "/v1/revocations",
         "/v1/owner-policies",
+        "/v1/endings",
         "/v1/exports",
         "/v1/why/x",
         "/v1/observations",

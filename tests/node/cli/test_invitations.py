@@ -413,7 +413,9 @@ def test_both_founders_list_their_exports_as_the_messages_say(
     institute.sign_as_told(clinic.review_as_told("partner_export"), clinic)
     # The inviter's file lacks the clinic's list.
     review = institute.review_as_told("exports/visits")
-    assert ("institute.example has no list for exports/visits yet" in review) == (own == "--closed")
+    assert ("institute.example have not decided on all columns of exports/visits" in review) == (
+        own == "--closed"
+    )
     clinic.sign_as_told(review, institute)
     assert "in force already" in clinic.types("comity policy review --coalition study --yes")
     assert "in force already" in clinic.types("comity policy publish --coalition study")

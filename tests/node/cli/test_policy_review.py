@@ -92,7 +92,7 @@ def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(pro
         step(north, outputs=["out/wards"], store=north.home / "data") as block,
     ):
         block.write("out/wards", PEOPLE.assign(ward="zorb@mail.example"))
-    assert "they stopped the last run" in north.says(*review, "--check", status=1)
+    assert "which stopped the last run" in north.says(*review, "--check", status=1)
     file.write_text(file.read_text().replace("\nkeep = [", '\nmask = ["ward"]\nkeep = ['))
     assert "out/wards, but these lines are not in force yet" in north.says(*review, "--check")
     north.says(*review, "--yes")

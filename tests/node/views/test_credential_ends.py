@@ -8,7 +8,7 @@ import pytest
 
 from comity.node.clock import DAY_S
 from comity.node.facts.approvers import credential_rows
-from comity.node.views.credential_expiry import credential_ends
+from comity.node.views.endings import credential_ends
 from comity.node.views.node_state import credentials
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
@@ -95,12 +95,12 @@ def test_what_was_taken_back_does_not_count_nor_what_was_delegated_from_it(issue
 
 def test_a_short_life_is_not_about_to_end_all_the_time(issuer: Issuer) -> None:
     issuer.issue("x/errand", 1, kind="agent")
-    issuer.issue("x/month", 27, kind="agent")
+    issuer.issue("x/month", 26, kind="agent")
     issuer.issue("x/long", 80, kind="agent")
     assert issuer.days()["agent"] == 80
-    assert issuer.days(later=19)["agent"] == 80
-    assert issuer.days(later=20)["agent"] == 27
-    assert issuer.days(later=27)["agent"] == 80
+    assert issuer.days(later=12)["agent"] == 80
+    assert issuer.days(later=14)["agent"] == 26
+    assert issuer.days(later=30)["agent"] == 26
 
 
 def test_a_credential_that_another_continues_is_replaced_until_that_one_is_revoked(issuer: Issuer) -> None:

@@ -1,0 +1,103 @@
+"""Warns a step, in its log, of everything that it needs and that ends within two weeks. Functions of the core."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from comity.attestation.machines.nodes_in_force import nodes_of_members
+from comity.attestation.machines.pooling import offers_of
+from comity.attestation.machines.releasing import subject_of
+from comity.attestation.machines.supporting_records import chain_of
+from comity.node.client.ending_forms import MADE_TO_END_S, NOTICE_S, Ending
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.facts.automation_credentials import automation_of
+from comity.node.home.home import Home
+from comity.node.home.worker_tokens import WorkerToken
+from comity.node.views.endings import GOVERNING, consent_endings, end_of, endings_among, token_ending
+from comity.node.views.health import ending_sentence, renewal_command
+from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.bodies.governance import Credential, OwnerPolicy
+from comity.protocol.pooling.records import is_for_questions
+from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
+
+WARNINGS_MAX: Final = 5
+"""Endings that one step names, the earliest first."""
+
+
+def ending_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None) -> list[str]:
+    """The warnings for a step, in all coalitions that decide on it. `intent` is empty if it has none."""
+    now = core.clock.now()
+    endings = [(core, token_ending(worker, core.identity.member))] if worker is not None else []
+    for holder, part in together(core, bytes.fromhex(intent)) if intent else ():
+        endings += ((holder, ending) for ending in _needed_endings(holder, part))
+    due = (pair for pair in endings if pair[1].is_due(now) and pair[1].ends - pair[1].began >= MADE_TO_END_S)
+    warnings = (_warning(*pair) for pair in sorted(due, key=lambda pair: pair[1].ends))
+    return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
+
+
+def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[Ending]:
+    intent, holdings = core.holdings.get(intent_id, Intent), core.holdings
+    if intent is None:
+        return
+    needed, soon = list(_needed_records(core, intent)), core.clock.now() + NOTICE_S
+    for record in needed:
+        if is_a(record, OwnerPolicy) and record.member != core.identity.member:
+            yield from consent_endings(core, record.member)
+    ending = {record.id.hex(): record for record in needed if 0 < end_of(core, record) <= soon}
+    if not ending:
+        return
+    names = {subject_of(group.asset): group.asset for group in intent.body.classes}
+    names |= {group.source: group.asset for group in intent.body.classes if group.source}
+    # A successor has the same kind, and an observation's has the same subject.
+    forms = {type(record.body) for record in ending.values()}
+    others: list[AnyRecord] = [
+        record for form in GOVERNING if form in forms for record in holdings.every(form)
+    ]
+    others += (
+        (record for subject in names for record in holdings.about(subject)) if Observation in forms else ()
+    )
+    lasts = [last for last in endings_among(core, others, names) if last.id in ending]
+    yield from lasts
+    named = intent.body.credential
+    if (
+        named.hex() not in ending
+        or any(last.id == named.hex() for last in lasts)
+        or named == automation_of(core)
+    ):
+        return
+    if not any(other.body.previous == named for other in holdings.every(Credential)):
+        cure = "its holder has a newer credential, so name that one"
+        yield from (replace(last, obstacle=cure) for last in endings_among(core, [ending[named.hex()]]))
+
+
+def _needed_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[AnyRecord]:
+    """The records that the ask relies on, the members' certificates, and what lets the outputs leave."""
+    holdings, tracked = core.holdings, core.requester.peek(intent.id)
+    yield from chain_of(intent.body.credential, holdings)
+    relied = tracked.ask.body.relied if tracked is not None and tracked.ask is not None else ()
+    yield from filter(None, map(holdings.peek, relied))
+    for nodes in nodes_of_members(holdings, core.clock.now()).values():
+        yield from nodes.values()
+    has_releases = any(bundle.policy.releases for bundle in core.policies)
+    for asset in {group.asset for group in intent.body.classes}:
+        if has_releases:
+            yield from holdings.about(subject_of(asset))
+        if is_for_questions(asset):
+            yield from offers_of(holdings, asset.split("/")[2]).values()
+
+
+def _warning(core: CoalitionCore, ending: Ending) -> str:
+    where = f" in {core.name}" if core.coalitions.are_several and ending.coalition else ""
+    sentence = ending_sentence(ending, core.clock.now())
+    if ending.member != core.identity.member:
+        return f"at {ending.member}{where}, {sentence}. Ask that member to run `comity renew` there."
+    command = renewal_command(ending, Home(core.home) if core.home is not None else None)
+    cure = (
+        f"Have the node's operator run `{command}`"
+        if command
+        else f"Comity cannot renew it: {ending.obstacle}"
+    )
+    return f"{sentence}{where}, and this step needs it. {cure}."

@@ -1,0 +1,209 @@
+"""`comity renew`, and the health that asks for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.node.client import NodeError
+from comity.node.clock import DAY_S
+from comity.node.home.home import Home
+from comity.node.home.worker_tokens import issue, token_of
+from comity.node.notify.health_changes import LASTING_S, HealthChanges
+from comity.node.signing.hand import now
+from command_line import comity
+from moved_clock import MovedClock
+from studies import BASE, INSTITUTE, NORTH, backup, eventually, policy, restore, studies
+
+pytestmark = pytest.mark.slow
+AUTOMATION = (
+    "--kind",
+    "automation",
+    "--node-key",
+    "--subject",
+    "automation/dagster",
+    "--class",
+    "data-steward",
+)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    return MovedClock(monkeypatch)
+
+
+@pytest.fixture
+def here(clock):
+    with studies(expected=["coalition_out"]) as here:
+        yield here
+
+
+@pytest.fixture
+def north(here):
+    north = here.member(NORTH)
+    here.found("home", [north], policy({"*/**": "internal"}))
+    return north
+
+
+def person(member, name, *more, kind="person"):
+    key = member.home.parent / name.replace("/", "-")
+    if not key.exists():
+        comity("key", "new", key)
+    options = ("--subject", name, "--kind", kind, "--class", "officer", "--public", f"{key}.pub.json")
+    return member.comity("credential", "issue", *options, *more)["record"], key
+
+
+def problems(member, coalition="home"):
+    return {
+        row["about"]: row for row in member.reader(coalition).status()["problems"] if row["check"] != "disk"
+    }
+
+
+def renewed(member, *words, status=0):
+    rows = member.comity("renew", *words, "--yes", status=status)["endings"]
+    return {row["name"]: row for row in rows if row["done"]}
+
+
+def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewal(north, clock):
+    def ends():
+        return {ending.kind: ending.ends for ending in north.reader().endings()}
+
+    assert (first := ends())["credential"] == first["certificate"]
+    assert renewed(north) == {}
+    clock.day = 340
+    assert "Nothing was changed" in north.says("renew", status=1)
+    assert ends() == first
+    assert len(renewed(north)) == 2
+    assert ends()["credential"] == ends()["certificate"] > first["certificate"] + 339 * DAY_S
+    clock.day = 400
+    assert north.make("table")
+
+
+def test_a_stopped_node_is_renewed_after_its_end(here, north, clock):
+    north.stop()
+    clock.day = 500
+    assert "comity renew" in north.says("node", "start", status=2)
+    assert {row["kind"] for row in renewed(north).values()} == {"certificate", "credential"}
+    assert renewed(north) == {}
+    here.start(north)
+    assert eventually(lambda: not problems(north))
+    assert north.make("table")
+
+
+def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(north, clock):
+    north.comity("credential", "issue", *AUTOMATION, "--days", "400")
+    clock.day = 350
+    renewed(north)
+    clock.day = 390
+    assert "expires on" in north.step("table").warnings[0]
+    clock.day = 450
+    with pytest.raises(NodeError, match="credential for automation expired on"):
+        north.step("table")
+    (problem,) = problems(north).values()
+    assert (problem["verdict"], problem["command"]) == ("wrong", f"comity renew --home {north.home}")
+    assert problem["sentence"] in north.says("node", "status")
+    assert problem in north.comity("node", "doctor", status=1)["checks"]
+    renewed(north)
+    assert problems(north) == {}
+    assert north.step("table").warnings == []
+
+
+def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
+    first, _ = person(north, "officer/1", "--action", "approve", "--asset", "a/**", "--days", "60")
+    person(north, "officer/2", "--days", "3")
+    north.comity("waive", "--asset", "result")
+    token = issue(Home(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
+    clock.day = 100
+    assert set(problems(north)) == {"officer/1", f"{NORTH}/result", "etl-1"}
+    assert renewed(north) == {}
+    done = renewed(north, "officer/1", "etl-1")
+    rows = {row["credential"]: row for row in north.reader().credentials()}
+    old, new = rows[first], rows[done["officer/1"]["successor"]]
+    changed = {"credential", "state", "replaced_at", "not_before", "not_after", "previous", "salt"}
+    assert {name for name in old if old[name] != new[name]} <= changed
+    assert round((new["not_after"] - new["not_before"]) / DAY_S) == 60
+    assert token_of(Home(north.home), token.encode()).ends == done["etl-1"]["until"]
+    assert set(problems(north)) == {f"{NORTH}/result"}
+    assert list(renewed(north, "--let-end", "result")) == [f"{NORTH}/result"]
+    assert problems(north) == {}
+    assert [row["state"] for row in north.reader().transitions()] == ["expired"]
+
+
+def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_coalition(here, north, clock):
+    here.found("study", [north, here.member(INSTITUTE)], policy({"*/shared": "shared"}))
+    home, study = ("--coalition", "home"), ("--coalition", "study")
+    north.comity("credential", "revoke", person(north, "officer/1", *home)[0])
+    person(north, "officer/2", *home)
+    person(north, "officer/3", "--days", "30", *home)
+    elsewhere, _ = person(north, "officer/3", *study)
+    clock.day = 80
+    north.comity("credential", "revoke", elsewhere)
+    warning = north.says("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"])
+    assert "the same key still holds another credential" in warning
+    assert renewed(north, "all", status=1) == {}
+    clock.day = 100
+    for name in ("officer/1", "officer/2", "officer/3"):
+        assert "nothing that can be renewed" in north.says("renew", name, "--yes", status=2)
+    assert problems(north) == {}
+
+
+def test_a_consent_keeps_its_rules_and_each_class_its_days(north, clock, tmp_path):
+    (tmp_path / "own.cedar").write_text(BASE)
+    consents = ("--consent", "internal=standing:60", "--consent", "*=standing:200", "--consent", "other=live")
+    north.comity("owner-policy", "publish", *consents, "--rules", tmp_path / "own.cedar")
+    clock.day = 50
+    assert list(renewed(north)) == ["internal"]
+    clock.day = 190
+    done = renewed(north)
+    assert round((done["*"]["until"] - done["internal"]["until"]) / DAY_S) == 140
+    body = north.comity("record", "show", done["*"]["successor"])["body"]
+    assert (body["rules"], len(body["consents"])) == (BASE, 3)
+
+
+def test_a_delegation_needs_the_delegators_key(north, clock):
+    above, key = person(north, "analyst/1", "--delegations", "1")
+    _, other = person(north, "agent/1", "--under", above, "--key", key, kind="agent")
+    clock.day = 95
+    assert problems(north)["agent/1"]["command"].endswith("--key FILE")
+    assert "Renew that one first" in north.says("renew", "agent/1", "--key", key, "--yes", status=1)
+    assert list(renewed(north, "all", "--key", other, status=1)) == ["analyst/1"]
+    assert list(renewed(north, "agent/1", "--key", key)) == ["agent/1"]
+    assert problems(north) == {}
+
+
+def test_after_a_restore_only_the_nodes_own_are_renewed(here, north, clock):
+    person(north, "officer/1")
+    north.comity("owner-policy", "publish", "--consent", "*=standing:90")
+    restore(here, north, backup(north))
+    clock.day = 360
+    assert {row["kind"] for row in renewed(north, "all", status=1).values()} == {"certificate", "credential"}
+    assert "Confirm the restore first" in problems(north)["officer/1"]["sentence"]
+    north.comity("node", "restore", "--confirm")
+    assert set(renewed(north, "all")) == {"officer/1", "*"}
+
+
+def test_a_renewal_by_a_clock_that_was_ahead_does_no_harm(here, north, clock):
+    clock.day = 700
+    renewed(north)
+    clock.day = 1
+    here.restart(north)
+    assert north.make("table")
+    clock.day = 350
+    assert len(renewed(north)) == 2
+
+
+def test_a_named_credential_stands_for_its_renewal(north, clock):
+    named = north.comity("credential", "issue", *AUTOMATION, "--days", "400")["record"]
+    clock.day = 350
+    renewed(north)
+    clock.day = 390
+    assert "comity renew" in north.step("table", credential=named).warnings[0]
+    renewed(north)
+    clock.day = 410
+    assert north.make("table", credential=named)
+
+
+def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():
+    ended, away = ({"check": check, "about": ""} for check in ("credentials", "peer"))
+    changes = HealthChanges()
+    looks = [([], 0), ([away], 5), ([ended, away], 10), ([ended, away], 5 + LASTING_S), ([], 300), ([], 400)]
+    assert [changes.news(*look) for look in looks] == [None, None, [ended], [ended, away], [], None]
