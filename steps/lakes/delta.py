@@ -9,23 +9,37 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.steps.lakes.port import DataFile, Lake, Where
 from comity.steps.tables.arrow import Table, pa, pc, pq
+from comity.steps.tables.formats import unwritable
 
 LOG: Final = "_delta_log"
+VERSION_MIN: Final = (1, 6, 6)
+"""Earlier releases of `deltalake` cannot read deletion vectors. Those before 1.2 misname the files of partitions."""
 _ACTIONS: Final = re.compile(rf"{LOG}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
 _FIRST_NAMES: Final = "_comity/first_names.json"
 _RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")
+
+
+def delta_library() -> Any:
+    """The module `deltalake`. Raises: UnwritableError: it is too old."""
+    library: Any = import_module("deltalake")
+    if tuple(map(int, re.findall(r"\d+", library.__version__)[:3])) < VERSION_MIN:
+        least = ".".join(map(str, VERSION_MIN))
+        problem = f"deltalake {library.__version__} is installed, and Comity needs {least} or later"
+        raise unwritable("config_wrong", f"{problem}: pip install 'deltalake>={least}'")
+    return library
 
 
 def delta_at(
     uri: str, options: Mapping[str, str] | None, where: Where, version: int | None = None
 ) -> Lake | None:
     """The newest snapshot of a table, or another version; None if there is no table."""
-    library: Any = import_module("deltalake")
+    library = delta_library()
     if not library.DeltaTable.is_deltatable(uri, options or None):
         return None
     return Delta(library.DeltaTable(uri, version, options or None), options or None, where)
@@ -131,6 +145,12 @@ class Delta(Lake):
         for physical, name in self._shown.items():
             if name in self._partitions.get(file, ()):
                 yield self.schema.field(name).with_name(physical), self._partitions[file][name]
+
+    def lacks(self, file: str) -> bool:
+        # The table's connection reaches only its own folder.
+        if "://" in file:
+            return False
+        return not Path(file).exists() if file.startswith("/") else super().lacks(file)
 
     def earlier(self) -> Iterator[Lake]:
         for version in reversed(range(self._table.version())):

@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.delta import LOG, Delta, log_of, store_of
+from comity.steps.lakes.delta import LOG, Delta, delta_library, log_of, store_of
 from comity.steps.lakes.history import History
 from comity.steps.tables.arrow import pa
 
@@ -20,10 +20,10 @@ _VERSIONED: Final = re.compile(rf"{LOG}/(\d{{20}})\.[^/]*")
 
 
 class DeltaHistory(History):
-    """Raises: ConfigError: there is no table."""
+    """Raises: ConfigError: there is no table. UnwritableError: the library is too old."""
 
     def __init__(self, uri: str) -> None:
-        library, handler = import_module("deltalake"), import_module("deltalake.fs").DeltaStorageHandler
+        library, handler = delta_library(), import_module("deltalake.fs").DeltaStorageHandler
         if not library.DeltaTable.is_deltatable(uri):
             raise ConfigError(f"{uri} is not a Delta table. For Iceberg, give NAMESPACE.TABLE and --catalog")
         self._table = library.DeltaTable(uri)
@@ -61,6 +61,11 @@ class DeltaHistory(History):
             known = (self.lake.names_of(file, pa.field(name, pa.null())) for name in filled)
             names = {name for shown_as, former in known for name in ([shown_as] if shown_as else former)}
             yield log, self.name_of(file), names
+
+    def _s3(self) -> Any:
+        names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        endpoint = next(filter(None, map(os.environ.get, names)), None)
+        return import_module("s3fs").S3FileSystem(endpoint_url=endpoint, skip_instance_cache=True)
 
     def _expire(self) -> None:
         self._table.update_incremental()

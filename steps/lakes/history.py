@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import time
+import unicodedata
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib import import_module
@@ -18,6 +19,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.port import Lake
+from comity.steps.storage.exchange.object_versions import versions_in
 
 Progress: TypeAlias = Callable[[str, int, int], object]
 
@@ -28,6 +30,10 @@ _WRITER_PATH: Final = re.compile(
 )
 """The places in which writers put their files. Other folders are somebody's own."""
 _LOG: Final = re.compile(r"(|.*/)(_delta_log/.*|metadata/[^/]*\.metadata\.json(?:\.gz)?)")
+_POINTERS: Final = re.compile(r".*/(_comity/\w+\.json|_last_checkpoint|version-hint\.text)")
+"""Files that each write replaces. They hold no values."""
+_FILE_SYSTEMS: Final = ("hdfs", "viewfs")
+"""Remote stores without object versions."""
 
 
 class History(ABC):
@@ -39,11 +45,13 @@ class History(ABC):
         named: the files that a snapshot of the table names, or has named.
         shared: the files that a branch or another table needs, each with that branch or table.
         snapshots: the number of old snapshots.
+        further_folders: the folders in which the table's settings put new files.
     """
 
     snapshots: int
     shared: dict[str, str]
     tags: Sequence[str] = ()
+    further_folders: Sequence[str] = ()
 
     def __init__(self, lake: Lake, files: Any) -> None:
         self.lake, self._files, self._folder = lake, files, _local_path(lake.location)
@@ -71,8 +79,33 @@ class History(ABC):
     def _expire(self) -> None:
         """Commit to the table, so that it needs none of its old files."""
 
+    @abstractmethod
+    def _s3(self) -> Any:
+        """The table's store in s3fs. The formats' own libraries list no object versions."""
+
     def old_files(self) -> list[str]:
-        """The files to delete. Each comes before the files that name it, so a second attempt finds the rest."""
+        """The files to delete. Each comes before the files that name it, so a second attempt finds the rest.
+
+        Raises:
+            ConfigError: the listing lacks a current file, so that any listed file could be that one.
+        """
+        unlisted = sorted(self.needed().difference(self.modified))
+        if lost := list(filter(self.lake.lacks, unlisted)):
+            raise ConfigError(
+                f"{self.lake.name} has lost current files: {_some(lost)}. Nothing was deleted or searched."
+                " Restore the files, or write the table again"
+            )
+        if unlisted:
+            raise ConfigError(
+                f"{self.lake.name} has current files that lie outside of its folder, or that the listing spells"
+                f" differently: {_some(unlisted)}. Nothing was deleted or searched. Prune it with its own engine"
+            )
+        # Another table may spell a file differently, too.
+        users = {self._loosely(name): user for name, user in self.shared.items()}
+        self.shared |= {name: users[key] for name in self.modified if (key := self._loosely(name)) in users}
+        return self._unneeded()
+
+    def _unneeded(self) -> list[str]:
         abandoned = {name for name, at in self.modified.items() if at < self._abandoned_before}
         own = self.named | set(filter(_WRITER_PATH.fullmatch, abandoned))
         old = own.intersection(self.modified).difference(self.needed(), self.shared)
@@ -81,9 +114,10 @@ class History(ABC):
         )
 
     def remove(self, progress: Progress) -> list[str]:
-        """Expire the old snapshots, and delete their files. Returns these."""
+        """Expire the old snapshots, and delete their files. Returns these. Raises as `old_files`."""
+        self.old_files()
         self._expire()
-        old = self.old_files()
+        old = self._unneeded()
         for done, name in enumerate(old):
             progress("deleting files", done, len(old))
             with contextlib.suppress(FileNotFoundError):
@@ -92,14 +126,48 @@ class History(ABC):
                 _tidy(self._folder, Path(name))
         return old
 
+    def outside(self) -> list[str]:
+        """The old files that exist outside of the folder. Only the old snapshots lead to them."""
+        listed = set(map(self._loosely, self.modified))
+        links = [(self._folder / name).resolve() for name in self.apart] if self._folder else []
+        names = (name for name in self.named if _is_absolute(name) and self._loosely(name) not in listed)
+        unlinked = (name for name in names if not any(map(Path(name).is_relative_to, links)))
+        return sorted(name for name in unlinked if not self.lake.lacks(name))
+
+    def elsewhere(self) -> list[str]:
+        """The further places that may keep the table's old values, in words. Comity searches none of them."""
+        folders = (self.name_of(f"{folder.rstrip('/')}/_") for folder in self.further_folders)
+        places = [f"the folder {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
+        scheme, _, path = self.lake.location.partition("://")
+        if self._folder is not None or scheme in _FILE_SYSTEMS:
+            return places
+        cure = "Delete them with the store's own tools"
+        # Without s3fs, or without the right to list versions, nobody knows.
+        with contextlib.suppress(Exception):
+            if scheme.startswith("s3"):
+                earlier = (
+                    version for version in versions_in(self._s3(), f"{path}/") if not version.is_current
+                )
+                if count := sum(not _POINTERS.fullmatch(version.path) for version in earlier):
+                    places.append(f"earlier object versions in {self.lake.location}: {count}. {cure}")
+                return places
+        unknown = f"any earlier object versions and soft-deleted objects in {self.lake.location}. {cure}"
+        return [*places, f"{unknown}. Comity counts them only in S3, with s3fs and s3:ListBucketVersions"]
+
+    def _loosely(self, name: str) -> str:
+        """The path of a file without its scheme, its host, its letter case and its form of Unicode."""
+        path = name if _is_absolute(name) else f"{self._folder or self.lake.location}/{name}"
+        return unicodedata.normalize("NFC", re.sub(r"^\w+://[^/]*", "", path)).casefold()
+
     def name_of(self, path: str) -> str:
         """The name of a file in the folder, however a log spells it. Other files keep an absolute name."""
-        if "://" not in path and not path.startswith(("/", "file:")):
+        if not _is_absolute(path):
             path = f"{self.lake.location}/{path}"
         if (local := _local_path(path)) is not None:
             return str(local).removeprefix(f"{self._folder}/")
         # One bucket has several schemes, such as s3 and s3a.
-        return path.partition(":")[2].removeprefix(f"{self.lake.location.partition(':')[2]}/")
+        rest, folder = path.partition(":")[2], f"{self.lake.location.partition(':')[2]}/"
+        return rest.removeprefix(folder) if rest.startswith(folder) else path
 
     def _file_times(self) -> Iterator[tuple[str, float]]:
         if self._folder is None:
@@ -121,6 +189,18 @@ class History(ABC):
         return ConfigError(
             f"{self.lake.name} has changed meanwhile, so nothing was deleted. Run the command again"
         )
+
+
+def without_partition_values(file: str) -> str:
+    return re.sub(r"=[^/]*/", "=*/", file)
+
+
+def _some(files: Sequence[str]) -> str:
+    return without_partition_values(files[0]) + (f" and {len(files) - 1:,} more" if files[1:] else "")
+
+
+def _is_absolute(path: str) -> bool:
+    return "://" in path or path.startswith(("/", "file:"))
 
 
 def _local_path(location: str) -> Path | None:

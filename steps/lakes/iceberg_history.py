@@ -5,11 +5,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Iterator
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.history import History
 from comity.steps.lakes.iceberg import Iceberg
+
+_FOLDERS: Final = (
+    "write.data.path",
+    "write.metadata.path",
+    "write.folder-storage.path",
+    "write.object-storage.path",
+)
+"""The properties of a table that put its files anywhere."""
 
 
 class IcebergHistory(History):
@@ -21,6 +29,7 @@ class IcebergHistory(History):
         scheme, host, path = io.parse_location(table.location())
         files = import_module("pyarrow.fs").SubTreeFileSystem(path, io.fs_by_scheme(scheme, host))
         super().__init__(Iceberg(table, {}), files)
+        self.further_folders = sorted(set(filter(None, map(table.properties.get, _FOLDERS))))
         refs = table.metadata.refs
         self.tags = sorted(tag for tag, ref in refs.items() if ref.snapshot_ref_type == "tag")
         heads = {ref.snapshot_id for branch, ref in refs.items() if branch not in self.tags}
@@ -73,6 +82,7 @@ class IcebergHistory(History):
                 self.named.update(self._metadata_files(version))
             else:
                 self._share_with(version, f"another table or writer ({name})")
+        self.named.update(committed.difference(self.modified))
         self.named.update(self._files_of(table, snapshots.values(), with_deleted=True))
 
     def _share_with(self, other: Any, user: str) -> None:
@@ -122,6 +132,9 @@ class IcebergHistory(History):
                 )
                 columns = {names[number] for number in filled & names.keys()}
                 yield self.name_of(path), self.name_of(file.file_path), columns
+
+    def _s3(self) -> Any:
+        return import_module("pyiceberg.io.fsspec").FsspecFileIO(self._table.io.properties).get_fs("s3")
 
     def _expire(self) -> None:
         table, updates = self._table, import_module("pyiceberg.table.update")

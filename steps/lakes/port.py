@@ -119,6 +119,12 @@ class Lake(ABC):
     def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
         """The fields of a file's partition, each with its value."""
 
+    def lacks(self, file: str) -> bool:
+        """Whether a file is known to be gone."""
+        with contextlib.suppress(FileNotFoundError), self._open(file):
+            return False
+        return True
+
     def columns_in(self, file: str) -> Iterator[FileColumn]:
         """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
         with self._open(file) as opened:

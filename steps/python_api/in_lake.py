@@ -7,6 +7,7 @@ from typing import Final
 
 from comity.steps.course.course import Course
 from comity.steps.lakes import has_library, lake_in
+from comity.steps.lakes.delta import delta_library
 from comity.steps.lakes.port import Lake
 from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
 from comity.steps.project_stores.enforceable import OutputUnderPermit
@@ -62,6 +63,8 @@ def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> La
     except Exception as exc:  # noqa: BLE001  # the caller's own code may raise anything
         if type(exc).__name__ not in _NO_TABLE:
             return None
+        if type(exc).__name__ == _NO_TABLE[0]:
+            delta_library()
     else:
         if (lake := snapshot(asset, loaded)) is None:
             return None

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import http.client
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import fsspec
 from moto.server import ThreadedMotoServer
+
+from comity.node.dev.processes import end_processes, environment, start_process
+from ports import free_ports
+from waiting import Wait
 
 SECRET = "secret-of-nobody"
 """Moto accepts any key."""
@@ -35,15 +41,33 @@ def s3_server() -> Generator[dict[str, Any]]:
         connection.request("POST", "/moto-api/reset")
         assert connection.getresponse().status == http.HTTPStatus.OK
         connection.close()
-        yield {
-            "key": "nobody",
-            "secret": SECRET,
-            "endpoint_url": f"http://{host}:{port}",
-            "client_kwargs": {"region_name": "eu-west-1"},
-            "config_kwargs": {"connect_timeout": 5, "retries": {"max_attempts": 0}},
-        }
+        yield _options(port)
     finally:
         server.stop()
+
+
+@contextmanager
+def s3_process(folder: Path) -> Generator[dict[str, Any]]:
+    """As `s3_server`, for clients that hold Python's lock while they wait, as `deltalake` does."""
+    (port,), log, wait = free_ports(1), folder / "moto.log", Wait(60)
+    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
+    child = start_process("moto", command, log, environment())
+    try:
+        while "Running on" not in log.read_text():
+            wait.pause(log.read_text())
+        yield _options(port)
+    finally:
+        end_processes([child])
+
+
+def _options(port: int) -> dict[str, Any]:
+    return {
+        "key": "nobody",
+        "secret": SECRET,
+        "endpoint_url": f"http://127.0.0.1:{port}",
+        "client_kwargs": {"region_name": "eu-west-1"},
+        "config_kwargs": {"connect_timeout": 5, "retries": {"max_attempts": 0}},
+    }
 
 
 def bucket(options: dict[str, Any], name: str) -> Store:

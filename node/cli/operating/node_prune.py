@@ -69,7 +69,9 @@ def prune(
     With --out-of-date the node has to run. No record is removed, and the node signs each deletion for the partners.
 
     With --snapshots the node has to run, too. The command deletes old snapshots, tags, logs and files in the table's
-    folder, and searches the rest. The exit status is 1 if withheld data stay, or the table differs from its record.
+    folder, and searches the rest. It deletes nothing unless the folder lists every current file. The exit status is 1
+    if withheld data stay, if the table differs from its record, or if old files may stay outside of the folder or as
+    object versions.
     """
     if [older_than is not None, out_of_date is not None, bool(snapshots)].count(True) != 1:
         raise typer.BadParameter("give either --older-than or --out-of-date or --snapshots")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
@@ -26,10 +25,11 @@ from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLA
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.writing.spelling import column_as_written, column_spelled
 from comity.steps.lakes.delta_history import DeltaHistory
-from comity.steps.lakes.history import History
+from comity.steps.lakes.history import History, without_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.searching import Search
 from comity.steps.storage.port import LAKE_TABLE
+from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.client.reason_answers import ReasonIntent
@@ -49,6 +49,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     with _library_errors(name), work("reading the table", as_json=at.as_json):
         history = opened()
         old, is_recorded = history.old_files(), _is_recorded(history, versions)
+        outside = history.outside()
     keys = set(map(column_key, _withheld_copies(at.hand().reader(), asset, versions)))
     recorded = versions[0]["columns"] if versions else []
     if is_recorded and recorded:
@@ -71,6 +72,10 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     removes = has_past and (yes or at.can_ask)
     if is_recorded is False:
         removes = False
+    # After the expiry, no later run could name such files. Those of other tables have an owner.
+    value["outside"] = [without_partition_values(file) for file in outside if file not in history.shared]
+    if value["outside"]:
+        removes = False
     if removes and not yes:
         require_yes("Delete them? Nobody can read the earlier versions afterwards.")
     with _library_errors(name), work("searching files", as_json=at.as_json) as shown:
@@ -78,20 +83,20 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
             old, history = history.remove(shown.told), opened()
         withheld = list(map(column_as_written, _beyond_permit(versions[0]) if versions else ()))
         search = Search(history, permits, withheld, frozenset(() if removes else old))
-        findings = search.findings(shown.told)
+        findings, elsewhere = search.findings(shown.told), [*outside, *history.elsewhere()]
     codes = {term.code for permitted in permits for term in permitted.obligations}
     value |= {
-        "files": list(map(_hide_partition_values, old)),
+        "files": list(map(without_partition_values, old)),
         "removed": removes,
         "searched": len(search.searched),
         "findings": [
-            asdict(finding) | {"file": _hide_partition_values(finding.file)} for finding in findings
+            asdict(finding) | {"file": without_partition_values(finding.file)} for finding in findings
         ],
-        "not_searched": list(map(_hide_partition_values, search.not_searched())),
+        "not_searched": list(map(without_partition_values, [*search.not_searched(), *elsewhere])),
         "not_checked": sorted(codes - {*REPLACEMENTS, WITHOUT_FLAGGED}),
     }
     show(value, at.as_json, lambda out: _say(out, value, asset, has_past=has_past))
-    if findings or is_recorded is False:
+    if any((findings, elsewhere, is_recorded is False)):
         raise typer.Exit(NEGATIVE)
 
 
@@ -169,6 +174,8 @@ def _is_recorded(history: History, versions: list[MadeVersion]) -> bool | None:
 def _library_errors(name: str) -> Generator[None]:
     try:
         yield
+    except UnwritableError as exc:
+        raise ConfigError(str(exc)) from None
     except ComityError:
         raise
     except Exception as exc:  # noqa: BLE001  # each library has its own errors, and their text may hold values
@@ -178,10 +185,6 @@ def _library_errors(name: str) -> Generator[None]:
         ) from None
 
 
-def _hide_partition_values(file: str) -> str:
-    return re.sub(r"=[^/]*/", "=*/", file)
-
-
 def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> None:
     if value["removed"]:
         out.print(f"Deleted {counted(len(value['files']), 'file')}.")
@@ -189,11 +192,17 @@ def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> 
         out.print(
             f"Nothing was deleted: the table is not the recorded version of {asset}. First {_RECORD_IT}."
         )
+    elif value["outside"]:
+        out.print(
+            f"Nothing was deleted: old snapshots name {counted(len(value['outside']), 'file')} outside of the table's"
+            " folder. Delete those that no other table needs, and prune again. Or prune the table with its own engine."
+        )
     elif has_past:
         out.print("Nothing was deleted. To delete them, add --yes.")
     out.print(f"Searched the {counted(value['searched'], 'file')} with rows or statistics that stay.")
     if not value["findings"]:
-        out.print("Comity found no withheld data there.")
+        partly = "These files passed, but the search is incomplete."
+        out.print(partly if value["not_searched"] else "Comity found no withheld data there.")
     for is_current, remedy in dict.fromkeys(map(itemgetter("current", "remedy"), value["findings"])):
         alike = (finding for finding in value["findings"] if finding["remedy"] == remedy)
         rows = (

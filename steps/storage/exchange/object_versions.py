@@ -31,12 +31,12 @@ def is_s3(files: Any) -> bool:
 
 def delete_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersion], bool]) -> set[str]:
     """Delete some object versions, and see that they are gone. Returns the paths of their objects."""
-    unwanted = list(filter(is_unwanted, _versions(files, prefix)))
+    unwanted = list(filter(is_unwanted, versions_in(files, prefix)))
     # The oldest come first, because their locks end first.
     for version in reversed(unwanted):
         bucket, _, key = version.path.partition("/")
         files.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
-    if any(map(is_unwanted, _versions(files, prefix) if unwanted else ())):
+    if any(map(is_unwanted, versions_in(files, prefix) if unwanted else ())):
         raise OSError("the store still lists an object version after its deletion")
     return {version.path for version in unwanted}
 
@@ -49,7 +49,7 @@ def abort_uploads(files: Any, path: str) -> None:
             files.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
 
 
-def _versions(files: Any, prefix: str) -> list[ObjectVersion]:
+def versions_in(files: Any, prefix: str) -> list[ObjectVersion]:
     bucket = prefix.partition("/")[0]
     try:
         entries = list(_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker"))

@@ -1,0 +1,235 @@
+"""`comity node prune --snapshots` keeps every current row, and names the places that it has not searched."""
+
+import os
+import random
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+import deltalake
+import pyarrow as pa
+import pyiceberg.catalog
+import pytest
+
+import comity
+from comity.steps.lakes.delta_history import DeltaHistory
+from comity.steps.lakes.iceberg_history import IcebergHistory
+from lake_clinic import Stored, asset_in, running_lake_clinic, visits, write
+from s3_server import bucket, client, s3_process, set_versioning
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lakes"),
+    pytest.mark.filterwarnings("ignore::UserWarning:pyiceberg"),
+]
+PIECES = (
+    "a",
+    "A",
+    " ",
+    "ö",
+    "o\u0308",
+    "10:30",
+    "%",
+    "%20",
+    "%2F",
+    "/",
+    "..",
+    "+",
+    "=",
+    "#",
+    "?",
+    "\\",
+    "x://",
+)
+ALL_CLEAR = "found no withheld data"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+        yield member
+
+
+@pytest.fixture(params=["delta", "iceberg"])
+def stored(request, tmp_path, monkeypatch):
+    table = Stored(request.param, tmp_path, asset_in("withheld"))
+    describe_catalog(monkeypatch, table.properties)
+    return table
+
+
+def describe_catalog(monkeypatch, properties):
+    for name, value in properties.items():
+        monkeypatch.setenv(f"PYICEBERG_CATALOG__CLINIC__{name.replace('.', '__').replace('-', '_')}", value)
+    monkeypatch.setattr(pyiceberg.catalog, "_ENV_CONFIG", pyiceberg.catalog.Config())
+
+
+def prune(node, stored, status=0):
+    table = (stored.path,) if stored.format == "delta" else (f"lake.{stored.name}", "--catalog", "clinic")
+    words = ("node", "prune", "--asset", stored.asset, "--yes", "--snapshots", *table)
+    return " ".join(node.says(*words, status=status).split())
+
+
+def partitioned(stored, rows, *columns):
+    if stored.format == "iceberg":
+        with stored.catalog().create_table(f"lake.{stored.name}", rows.schema).update_spec() as spec:
+            for column in columns:
+                spec.add_identity(column)
+    stored.write(rows, partition_by=list(columns))
+
+
+def blank(*ids, **options):
+    return visits(*ids, **options).set_column(1, "email", pa.nulls(len(ids), pa.string()))
+
+
+def contents(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def make_old(folder):
+    for file in folder.rglob("*"):
+        os.utime(file, (0, 0))
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("COMITY_SEEDS", "200")) // 100))
+def test_every_current_row_stays_under_awkward_partition_values(stored, seed):
+    chance = random.Random(seed)
+    wards = [None, "a b", "a%20b", "Köln", "köln", "a/b"]
+    wards += ["".join(chance.choices(PIECES, k=chance.randint(1, 4))) for _ in range(6)]
+    times = [datetime(2024, 1, 21, chance.randrange(24), 30, 0, micro, UTC) for micro in (0, 500)]
+
+    def rows(first, chosen):
+        numbers = range(first, first + len(chosen))
+        seen = chance.choices(times, k=len(chosen))
+        return pa.table({"id": numbers, "ward": pa.array(chosen, pa.string()), "seen": seen})
+
+    partitioned(stored, rows(0, wards), "ward", "seen")
+    stored.write(rows(100, wards), "overwrite")
+    stored.write(rows(200, chance.sample(wards, 4)))
+    stored.load().delete(f"id = {chance.randrange(200, 204)}")
+    current = stored.table().sort_by("id")
+    make_old(stored.path)
+    is_delta = stored.format == "delta"
+    history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
+    history.remove(lambda *_: None)
+    assert stored.table().sort_by("id") == current
+    assert len([file for file in stored.files() if "_delta_log" not in file.parts]) == len(current) == 15
+
+
+def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, stored, monkeypatch):
+    """As on a disk that ignores letter case, where two partitions share the folder of the first."""
+    partitioned(stored, blank(1, ward="Paris"), "ward")
+    stored.write(blank(2, ward="paris"), "overwrite")
+    make_old(stored.path)
+    before = contents(stored.path)
+    with monkeypatch.context() as patched:
+        for kind in (DeltaHistory, IcebergHistory):
+            listing = kind._file_times
+            patched.setattr(
+                kind,
+                "_file_times",
+                lambda self, listing=listing: (
+                    (n.replace("=paris", "=Paris"), at) for n, at in listing(self)
+                ),
+            )
+        answer = prune(node, stored, 2)
+    assert "the listing spells differently" in answer
+    assert ("paris" in answer, contents(stored.path)) == (False, before)
+
+
+def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
+    write(node, stored, visits(1))
+    write(node, stored, visits(2))
+    stored.files()[0].unlink()
+    before = contents(stored.path)
+    assert "has lost current files" in prune(node, stored, 2)
+    assert contents(stored.path) == before
+
+
+@pytest.mark.parametrize("stored", ["iceberg"], indirect=True)
+@pytest.mark.parametrize("setting", ["write.data.path", "write.metadata.path"])
+def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, setting):
+    stored.write(visits())
+    stored.load().transaction().set_properties({setting: f"file://{tmp_path}/other"}).commit_transaction()
+    stored.write(visits(1))
+    assert "lie outside of its folder" in prune(node, stored, 2)
+
+    stored.load().transaction().remove_properties(setting).commit_transaction()
+    stored.write(blank(2), "overwrite")
+    stored.write(blank(3), "overwrite")
+    before, answer = contents(stored.path), prune(node, stored, 1)
+    assert (ALL_CLEAR in answer, contents(stored.path)) == (False, before)
+    for file in (tmp_path / "other").iterdir():
+        assert file.name in answer.replace(" ", "")
+        file.unlink()
+    assert ALL_CLEAR in prune(node, stored)
+    assert (stored.column("id"), len(stored.files())) == ([3], 1)
+
+    if setting == "write.data.path":
+        stored.load().transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
+        assert "Not searched: the folder" in prune(node, stored, 1)
+
+
+@pytest.mark.parametrize("stored", ["delta"], indirect=True)
+def test_a_clone_keeps_a_file_that_it_spells_differently(node, stored, tmp_path):
+    clone = Stored("delta", tmp_path, asset_in("own/plain"))
+    partitioned(stored, blank(1, ward="Paris"), "ward")
+    partitioned(clone, blank(), "ward")
+    (file,) = stored.files()
+    clone.commit({"add": stored.last("add") | {"path": f"file:{file}".replace("Paris", "paris")}})
+    stored.write(blank(2), "overwrite")
+    prune(node, stored)
+    assert file.exists()
+
+
+class InBucket(Stored):
+    address = ""
+
+    @property
+    def path(self):
+        return f"{self.address}/{self.name}"
+
+    @property
+    def properties(self):
+        settings = {"endpoint": "ENDPOINT_URL", "region": "REGION", "access-key-id": "ACCESS_KEY_ID"}
+        settings["secret-access-key"] = "SECRET_ACCESS_KEY"
+        reach = {f"s3.{name}": os.environ[f"AWS_{variable}"] for name, variable in settings.items()}
+        return super().properties | reach | {"warehouse": self.address}
+
+
+@pytest.mark.parametrize("form", ["delta", "iceberg"])
+def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypatch):
+    with s3_process(tmp_path) as server:
+        variables = {"ENDPOINT_URL": server["endpoint_url"], "REGION": "eu-west-1", "ALLOW_HTTP": "true"}
+        variables |= {"ACCESS_KEY_ID": server["key"], "SECRET_ACCESS_KEY": server["secret"]}
+        for name, value in (variables | {"EC2_METADATA_DISABLED": "true"}).items():
+            monkeypatch.setenv(f"AWS_{name}", value)
+        stored = InBucket(form, tmp_path, asset_in("withheld"))
+        stored.address = bucket(server, "lake").address
+        describe_catalog(monkeypatch, stored.properties)
+        partitioned(stored, visits(1, ward="a b%/ö"), "ward")
+        stored.write(blank(2, ward="a b%/ö"), "overwrite")
+        assert ALL_CLEAR in prune(node, stored)
+
+        set_versioning(server, "lake")
+        stored.write(blank(3, ward="a b%/ö"), "overwrite")
+        answer = prune(node, stored, 1)
+        assert (ALL_CLEAR in answer, "Not searched: earlier object versions" in answer) == (False, True)
+        for version in client(server).call_s3("list_object_versions", Bucket="lake")["Versions"]:
+            if not version["IsLatest"]:
+                named = {name: version[name] for name in ("Key", "VersionId")}
+                client(server).call_s3("delete_object", Bucket="lake", **named)
+        assert (ALL_CLEAR in prune(node, stored), stored.column("id")) == (True, [3])
+
+        monkeypatch.setitem(sys.modules, "s3fs", None)
+        assert "Not searched: any earlier object versions" in prune(node, stored, 1)
+
+
+@pytest.mark.parametrize("stored", ["delta"], indirect=True)
+def test_an_older_deltalake_is_refused_before_anything_changes(node, stored, monkeypatch):
+    monkeypatch.setattr(deltalake, "__version__", "1.6.3")
+    for _ in ("without a table", "with a table"):
+        with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.6\.6'"):
+            write(node, stored, None)
+        stored.write(visits(1), "overwrite")
+    assert ("deltalake 1.6.3 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
+    assert '"deltalake>=1.6.6,' in Path(__file__).parents[3].joinpath("pyproject.toml").read_text()
