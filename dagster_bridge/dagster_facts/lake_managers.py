@@ -16,7 +16,8 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 
 if TYPE_CHECKING:
-    from comity.steps.lakes.port import Lake, Where
+    from comity.steps.lakes.partitions import Where
+    from comity.steps.lakes.port import Lake
     from comity.steps.lakes.writing import Mode
 
 _DELTA: Final = "DeltaLakeDbClient"
@@ -45,24 +46,33 @@ def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
 
     is_input = isinstance(context, dg.InputContext)
     loading: Any = of_partition(context, partition) if is_input else loading_context(context, None, partition)
+    where = _where(manager, loading, partition)
     if kind == _POLARS:
         path = (files_of(manager, loading) or {})[partition]
-        is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
-        where: Where = (
-            {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
-        )
         # A reader can ask for an earlier version, which may hold withheld values.
         version = (context.definition_metadata or {}).get("version") if is_input else None
         version = manager.version if is_input and version is None else version
         return delta_at(str(path), manager.storage_options, where, None if version is None else int(version))
     table = manager._get_table_slice(loading, loading.upstream_output)
-    where = {
-        part.partition_expr: _key_or_window(part.partitions) for part in table.partition_dimensions or ()
-    }
     with manager._db_client.connect(loading, table) as connection:
         if kind == _ICEBERG:
             return iceberg_in(connection, f"{table.schema}.{table.table}", where)
         return delta_at(connection.table_uri, connection.storage_options, where)
+
+
+def partition_of(manager: Any, context: Any, partition: str) -> Where:
+    """The rows of a partition that an IO manager writes, also if it has no table yet."""
+    return _where(manager, loading_context(context, None, partition), partition)
+
+
+def _where(manager: Any, loading: Any, partition: str) -> Where:
+    if lake_kind(manager) == _POLARS:
+        is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
+        return (
+            {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
+        )
+    table = manager._get_table_slice(loading, loading.upstream_output)
+    return {part.partition_expr: _key_or_window(part.partitions) for part in table.partition_dimensions or ()}
 
 
 def _key_or_window(keys: Any) -> Any:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.lake_managers import lake_kind, lake_of, mode_of
+from comity.dagster_bridge.dagster_facts.lake_managers import lake_kind, lake_of, mode_of, partition_of
 from comity.dagster_bridge.dagster_facts.project_managers import is_database, partitions_in, storing_context
 from comity.dagster_bridge.gate.output_stores import kept_by, manager_of
 from comity.node.client import TermForm
@@ -46,9 +46,11 @@ def lake_outputs(
             of_partition = replace(
                 under_permit, permitted=course.permitted(under_permit.permitted.asset, partition)
             )
-            outputs[partition] = LakeOutput(
-                course, of_partition, partial(lake_of, manager, storing, partition), outputs.values()
+            opened, where = (
+                partial(lake_of, manager, storing, partition),
+                partition_of(manager, storing, partition),
             )
+            outputs[partition] = LakeOutput(course, of_partition, opened, outputs.values(), where)
             outputs[partition].require_room(mode_of(manager, storing))
     return outputs
 

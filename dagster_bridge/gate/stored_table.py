@@ -70,6 +70,7 @@ def value_to_store(
         lake.require_room(mode)
         lake.require_none_flagged(value)
     value, handed_over = narrowed(value, permitted, under_permit, lambda _: None, had_data=had_data)
+    lakes[0].require_partitions(value)
     return lakes[0].fitted(value, handed_over.restricted), handed_over
 
 

@@ -110,7 +110,7 @@ class Target:
                 problem = f"the column {declared!r} tells partitions apart, and the table lacks it, or it is withheld"
                 raise unwritable("partitions_not_mapped", problem)
             column, kind = engine.quote(name), engine.kind(types[name])
-            wanted = _period(key) if isinstance(key, str) and kind in ("time", "zoned") else key
+            wanted = period_of(key) if isinstance(key, str) and kind in ("time", "zoned") else key
             if isinstance(wanted, str):
                 text = column if kind == "text" else engine.cast(column, "text")
                 tests.append(f"{text} = {engine.literal(wanted)}")
@@ -125,7 +125,7 @@ class Target:
         return " and ".join(tests)
 
 
-def _period(key: str) -> str | tuple[datetime, datetime]:
+def period_of(key: str) -> str | tuple[datetime, datetime]:
     """The window of time, in UTC, that the key of a day, a month or a year means. Any other key stays a text."""
     for form, days in _PERIODS.items():
         with suppress(ValueError, OverflowError):

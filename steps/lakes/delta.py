@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
 
-from comity.steps.lakes.port import DataFile, Lake, Where
+from comity.steps.lakes.partitions import Where, fitting, partition_test
+from comity.steps.lakes.port import DataFile, Lake
 from comity.steps.tables.arrow import Table, pa, pc, pq
 from comity.steps.tables.formats import unwritable
 
@@ -62,8 +63,10 @@ class Delta(Lake):
         self._partitions: dict[str, dict[str, Any]] = {}
         # A partition can only be told apart if the table keeps it in files of its own.
         columns, self._test = table.metadata().partition_columns, pc.scalar(True)
-        for name in (name for name in where if name in columns):
-            self._test &= _partition_test(name, self.schema.field(name).type, where[name])
+        self.selected = {name: key for name, key in where.items() if name in columns}
+        for name, key in self.selected.items():
+            with fitting(key, name, self.schema) as kind:
+                self._test &= partition_test(name, kind, key)
         self.files = frozenset(self._data_files(columns))
 
     def _data_files(self, columns: Sequence[str]) -> Iterator[DataFile]:
@@ -190,11 +193,3 @@ def _by_physical_name(schema: str) -> dict[str, str]:
 def _physical(metadata: Mapping[str, object]) -> list[object]:
     """The id and the name under which files keep a renamed column."""
     return [metadata.get(f"delta.columnMapping.{key}") for key in ("id", "physicalName")]
-
-
-def _partition_test(name: str, kind: Any, wanted: Any) -> Any:
-    if isinstance(wanted, str):
-        is_time = pa.types.is_timestamp(kind)
-        return pc.field(name) == pa.scalar(wanted).cast(pa.timestamp("us") if is_time else kind).cast(kind)
-    start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in wanted)
-    return (pc.field(name) == start) | ((pc.field(name) > start) & (pc.field(name) < end))

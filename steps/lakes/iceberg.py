@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.steps.lakes.port import FIELD_ID, DataFile, File, Lake, Where, id_of
+from comity.steps.lakes.partitions import Key, Where, fitting, meaning_of
+from comity.steps.lakes.port import FIELD_ID, DataFile, File, Lake, id_of
 from comity.steps.tables.arrow import Table, pa
 
 
@@ -17,6 +18,15 @@ def iceberg_in(catalog: Any, name: str | Sequence[str], where: Where) -> Lake | 
         return Iceberg(catalog.load_table(name), where)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
         return None
+
+
+def _partition_test(name: str, kind: Any, wanted: Key) -> Any:
+    terms = import_module("pyiceberg.expressions")
+    if isinstance(wanted, str):
+        return terms.EqualTo(name, wanted)
+    zone = "+00:00" if getattr(kind, "tz", None) else ""
+    start, end = ((bound.date() if pa.types.is_date(kind) else bound).isoformat() + zone for bound in wanted)
+    return terms.And(terms.GreaterThanOrEqual(name, start), terms.LessThan(name, end))
 
 
 class Iceberg(Lake):
@@ -32,16 +42,19 @@ class Iceberg(Lake):
             )
             for field in table.schema().fields
         ]
-        scan, terms = table.scan(snapshot_id=snapshot), import_module("pyiceberg.expressions")
-        for name, wanted in where.items():
-            if isinstance(wanted, str):
-                scan = scan.filter(terms.EqualTo(name, wanted))
-            else:
-                is_date = pa.types.is_date(self.schema.field(name).type)
-                start, end = ((bound.date() if is_date else bound).isoformat() for bound in wanted)
-                scan = scan.filter(
-                    terms.And(terms.GreaterThanOrEqual(name, start), terms.LessThan(name, end))
+        scan = table.scan(snapshot_id=snapshot)
+        for name, key in where.items():
+            with fitting(key, name, self.schema) as kind:
+                test = _partition_test(name, kind, meaning_of(key, kind))
+                # A table without rows would not try the key.
+                import_module("pyiceberg.expressions.visitors").bind(
+                    table.schema(), test, case_sensitive=True
                 )
+            scan = scan.filter(test)
+        published = (entry.snapshot_id for entry in table.history())
+        self.other_snapshots = frozenset(other.snapshot_id for other in table.snapshots()).difference(
+            published
+        )
         self._tasks = {self._data_file(task): task for task in scan.plan_files()}
         self.files = frozenset(self._tasks)
         self._entries = {data.file.name: task.file for data, task in self._tasks.items()}

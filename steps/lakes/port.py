@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
@@ -16,14 +15,13 @@ from urllib.parse import unquote
 import msgspec
 
 from comity.protocol.writing.encoding import pack
+from comity.steps.lakes.partitions import Where
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pq
 from comity.steps.tables.open_file import PART_BYTES
 from comity.steps.tables.seen_tables import SeenTable
 
-Where: TypeAlias = Mapping[str, "str | tuple[datetime, datetime]"]
-"""The rows of a partition: by column, a value or a window of time without a zone."""
 Hashes: TypeAlias = dict[str, tuple[str, int]]
 """The SHA-256 (hex) and the size of files, by their marks."""
 
@@ -85,6 +83,8 @@ class Lake(ABC):
         name: the table in a sentence.
         schema: its columns, as a schema of Arrow.
         fields: each column as the digest names it.
+        selected: the part of `where` by which it tells files apart.
+        other_snapshots: the snapshots that have never been the current one, such as those of a branch.
     """
 
     format: str
@@ -92,9 +92,11 @@ class Lake(ABC):
     schema: Any
     fields: Sequence[str]
     files: frozenset[DataFile]
+    other_snapshots = frozenset[int]()
 
     def __init__(self, location: str, where: Where) -> None:
         self.location, self.where = location.rstrip("/"), where
+        self.selected = where
 
     @abstractmethod
     def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:

@@ -21,6 +21,7 @@ from comity.protocol.deciding.value_obligations import LISTS, REPLACEMENTS, WITH
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.lakes.hidden_columns import beyond_permit
+from comity.steps.lakes.partitions import Where, rows_inside
 from comity.steps.lakes.port import DataFile, FileColumn, Hashes, Lake
 from comity.steps.lakes.schema_fitting import fitted, misfit
 from comity.steps.permits.checking import require_within, result_in
@@ -43,7 +44,7 @@ from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSumm
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, with_older_rows
-from comity.steps.tables.arrow import is_reader, pa, shows_no_value
+from comity.steps.tables.arrow import is_query, is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.seen_tables import SeenTable, seen_in
@@ -78,7 +79,8 @@ class Mode:
 class LakeOutput:
     """One partition of an output whose work has begun.
 
-    The partitions in `together` share one value. The methods raise `UnwritableError`.
+    The partitions in `together` share one value, and `where` selects the rows of this one.
+    The methods raise `UnwritableError`.
     """
 
     def __init__(
@@ -87,11 +89,14 @@ class LakeOutput:
         held: OutputUnderPermit,
         opened: Callable[[], Lake | None],
         together: Collection[LakeOutput] = (),
+        where: Where | None = None,
     ) -> None:
-        self._together = together
+        self._together, self._where = together, where or {}
         self._course, self._held, self._opened = course, held, opened
         self._mode: Mode | None = None
         self._before: Lake | None = None
+        self._replaced: Lake | None = None
+        """The snapshot before a write that replaces the schema."""
         self._old = frozenset[DataFile]()
         """The files whose rows are known to meet the permit."""
         self._empty: set[str] = set()
@@ -105,6 +110,9 @@ class LakeOutput:
         self._mode, permitted = mode, self._held.permitted
         _require_keys_kept(mode, permitted)
         with readable():
+            # Such a write may mend a table that cannot be read.
+            with contextlib.suppress(Exception):
+                self._replaced = self._opened() if mode.replaces_schema else None
             lake = self._before = None if mode.replaces_schema else self._opened()
             if lake is not None and self._held.restricts and (why := misfit(lake.schema, permitted)):
                 raise unwritable("columns_changed", f"{lake.name} {why}. {mode.retype}")
@@ -178,7 +186,7 @@ class LakeOutput:
             if lake is None:
                 raise FileNotFoundError
             content, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
-            self._require_new_rows(lake, given)
+            self._require_new_rows(lake, given, content)
             # A merge writes old rows into new files.
             moved = self._before.rows(gone) if self._before is not None else 0
             has_old = bool(self._old) or (given.is_counted and content.rows > given.rows)
@@ -189,10 +197,7 @@ class LakeOutput:
                 self._require_files(lake, new if self._has_old_fields(lake) else lake.files)
                 # A merge can take rows out of a group, and so can the bounds of a partition.
                 if self._group_terms() and (gone or lake.rows(new) < given.rows):
-                    # The check has to know if the ids of persons are replaced.
-                    codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(self._held.permitted) else ()))
-                    terms = [term for term in self._held.permitted.obligations if term.code in codes]
-                    self._checked(content, lake, replace(self._held.permitted, obligations=terms))
+                    self._checked(content, lake, self._about_groups())
         lake.note(self._hashes)
         met = self._restrictions_tag(lake) + self._files_met(lake) if content.columns else ""
         older = [name for name in content.columns if has_old and not named(self._empty, name)]
@@ -220,25 +225,84 @@ class LakeOutput:
             self._require_files(lake, lake.files)
         return with_older_rows(replace(measurement, media_type=measurement.media_type + met), kept=True)
 
-    def _require_new_rows(self, lake: Lake, given: ValueSummary) -> None:
+    @shows_no_value
+    def require_partitions(self, value: Any) -> None:
+        """Check before the write that some rows belong to the run's partitions, and that these cut no group."""
+        if not self._where or kind_of_class(value.__class__) is None:
+            return
+        # A stream cannot be read twice, and `save` may add a partition's column.
+        seen = None if is_reader(value) or is_query(value) else seen_in(value)
+        if seen is None or not set(self._where) <= set(seen.names):
+            return
+        groups = groups_for(seen.names, self._held.permitted) if self._group_terms() else []
+        grouped = {name for group in groups for name in group.columns}
+        for rows in seen.parts([name for name in seen.names if name in self._where or name in grouped]):
+            inside = {output: output._rows_inside(rows) for output in (self, *self._together)}  # noqa: SLF001
+            if len(rows) and not any(map(len, inside.values())):
+                raise _outside_error(self._where, len(rows), "Nothing was written")
+            if not grouped or grouped.difference(seen.names):
+                return
+            for output, new in inside.items():
+                if len(new) < len(rows):
+                    output._require_groups_in(new)  # noqa: SLF001
+
+    def _rows_inside(self, rows: Any) -> Any:
+        if self._before is None:
+            return rows_inside(rows, self._where, pa.schema([]))
+        return rows_inside(rows, self._before.selected, self._before.schema)
+
+    def _require_groups_in(self, new: Any) -> None:
+        if self._before is not None and self._old:
+            old = self._before.table(new.column_names)
+            new = pa.concat_tables([old, new.cast(old.schema)])
+        held = replace(self._held, permitted=self._about_groups())
+        seen = SeenTable(new.column_names, lambda: len(new), lambda names: [new.select(names)])
+        try:
+            within_permit(UNBOUND, seen, held, ValueSummary(names=seen.names, had_data=True))
+        except UnwritableError as exc:
+            fact = _first_sentence(exc).replace("it still", "it")
+            problem = f"some rows belong to another partition, and in this one {fact}. Write only the partition's rows"
+            raise unwritable(exc.cause.code, problem, **exc.cause.parameters) from None
+
+    def _about_groups(self) -> PermittedOutput:
+        """The permit's obligations about groups. Their check has to know if the ids of persons are replaced."""
+        permitted = self._held.permitted
+        codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(permitted) else ()))
+        return replace(permitted, obligations=[term for term in permitted.obligations if term.code in codes])
+
+    def _require_new_rows(self, lake: Lake, given: ValueSummary, content: MeasuredVersion) -> None:
         """If the step has given rows, this partition or one that shares its value must have taken some."""
-        if not given.rows or self._has_taken_rows(lake):
+        if not given.rows:
+            return
+        # Without a look before the write, only the last record shows that nothing has changed.
+        is_unchanged = self._mode is None and self._compare_with_record(content).admitted
+        if not is_unchanged and self._has_taken_rows(lake):
             return
         if any(other._has_taken_rows(other._opened()) for other in self._together):  # noqa: SLF001
             return
-        by = f", by {', '.join(map(repr, lake.where))}" if lake.where else ""
+        missing = f"Comity finds none of them in {lake.name}"
+        if lake.selected and not self._has_branched(lake):
+            raise _outside_error(lake.where, given.rows, missing)
         problem = (
-            f"rows of no partition of this run{by}: {given.rows}. Comity finds none of them in {lake.name}"
+            f"rows that the step has written: {given.rows}. {missing}, which has no new file. Write to that table's"
+            " main branch, or publish the branch before the write returns. If the write merges, declare its keys"
         )
-        raise unwritable("staged_rows_of_another_partition", problem, rows=given.rows)
+        raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
 
     def _has_taken_rows(self, lake: Lake | None) -> bool:
         if lake is None or not lake.files:
             return False
-        if self._before is None or lake.files - self._before.files:
+        before = self._before or self._replaced
+        if before is None or lake.files - before.files:
             return True
+        if self._has_branched(lake):
+            return False
         # A merge of rows that the table has already writes no file.
-        return not lake.where or bool(self._mode and self._mode.merge_on)
+        return bool(self._mode and self._mode.merge_on)
+
+    def _has_branched(self, lake: Lake) -> bool:
+        before = self._before or self._replaced
+        return before is not None and bool(lake.other_snapshots - before.other_snapshots)
 
     def _has_old_fields(self, lake: Lake) -> bool:
         """Whether the write has left the columns of old files under the names by which they were checked."""
@@ -409,6 +473,11 @@ def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
             what = "replaces the" if keeps(permitted, obligation.column) else "withholds their"
             why = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"
             raise unwritable(NOT_ENFORCEABLE, f"{why}. Append or overwrite instead")
+
+
+def _outside_error(where: Where, rows: int, outcome: str) -> UnwritableError:
+    problem = f"rows of no partition of this run, by {', '.join(map(repr, where))}: {rows}. {outcome}"
+    return unwritable("staged_rows_of_another_partition", problem, rows=rows)
 
 
 def _restrictions_tag_in(previous: ReadAnswer) -> str:

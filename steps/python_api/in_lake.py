@@ -27,9 +27,12 @@ _RETYPE: Final = (
 
 def snapshot(asset: Asset, loaded: object, *, as_loaded: bool = False) -> Lake | None:
     """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
-    where = {asset.partition_column: asset.partition} if asset.partition_column and asset.partition else {}
     with readable():
-        return lake_in(loaded, where, as_loaded=as_loaded)
+        return lake_in(loaded, _where(asset), as_loaded=as_loaded)
+
+
+def _where(asset: Asset) -> dict[str, str]:
+    return {asset.partition_column: asset.partition} if asset.partition_column and asset.partition else {}
 
 
 def lake_content(
@@ -71,7 +74,8 @@ def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> La
     held = OutputUnderPermit(
         course.answer, course.permitted(asset.name, asset.partition), asset.columns or (), None
     )
-    output, columns = LakeOutput(course, held, lambda: lake), tuple(filter(None, [asset.partition_column]))
+    output = LakeOutput(course, held, lambda: lake, where=_where(asset))
+    columns = tuple(filter(None, [asset.partition_column]))
     is_whole = asset.write_mode == "overwrite_schema"
     output.require_room(
         Mode(_REBUILD, _RETYPE, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)

@@ -154,6 +154,7 @@ class WithCaller(Unstaged):
             self.begin(course)
         if self._lake is not None and not is_batch_frame(table):
             self._lake.require_none_flagged(table)
+            self._lake.require_partitions(self._table)
 
     def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
         return loaded if is_batch_frame(loaded := read_version().content) else super().frame(read_version)

@@ -285,6 +285,14 @@ def test_rows_of_another_partition_get_no_record(project):
     here = project("withheld")
     here.partition_by("ward", dg.StaticPartitionsDefinition(["A", "B"]))
     assert "rows of no partition" in here.write(visits(1), "append", partition="B")
+    assert not here.stored.files()
+
+
+@by("polars")
+def test_a_write_that_the_library_ignores_gets_no_record(project):
+    here = project("own/plain")
+    assert not here.write(visits(1))
+    assert "which has no new file" in here.write(visits(2), "ignore")
 
 
 @by("delta")

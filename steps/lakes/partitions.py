@@ -1,0 +1,78 @@
+"""Turns the key of a partition into a condition on the rows of a lake table, or of a value that is to go into it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeAlias
+
+from comity.steps.engines.connections import period_of
+from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.formats import unwritable
+
+Key: TypeAlias = str | tuple[datetime, datetime]
+Where: TypeAlias = Mapping[str, Key]
+"""The rows of a partition: by column, a value or a window of time without a zone."""
+
+
+def meaning_of(key: Key, kind: Any) -> Key:
+    """In a column of dates or times, the key of a day, a month or a year means that period, in UTC."""
+    if not isinstance(key, str) or not (pa.types.is_date(kind) or pa.types.is_timestamp(kind)):
+        return key
+    if not isinstance(period := period_of(key), str):
+        return period[0].replace(tzinfo=None), period[1].replace(tzinfo=None)
+    if pa.types.is_date(kind):
+        return key
+    time = datetime.fromisoformat(key)
+    time = time.astimezone(UTC).replace(tzinfo=None) if time.tzinfo else time
+    return time, time + timedelta(microseconds=1)
+
+
+def partition_test(name: str, kind: Any, key: Key) -> Any:
+    """The expression of Arrow that is true for the rows of a partition."""
+    wanted = meaning_of(key, kind)
+    if isinstance(wanted, str):
+        return pc.field(name) == pa.scalar(wanted).cast(kind)
+    start, end = (pa.scalar(bound).cast(kind, safe=False) for bound in wanted)
+    return (pc.field(name) == start) | ((pc.field(name) > start) & (pc.field(name) < end))
+
+
+@contextlib.contextmanager
+def fitting(key: Key, name: str, schema: Any) -> Generator[Any]:
+    """Give the type of a column, to convert a key. Raises: UnwritableError: the column is missing, or the key unfit."""
+    if name not in schema.names:
+        raise unwritable(
+            "partitions_not_mapped", f"the column {name!r} tells partitions apart, and the table lacks it"
+        )
+    kind = schema.field(name).type
+    try:
+        yield kind
+    except (ArithmeticError, TypeError, ValueError, NotImplementedError):
+        what = f"the key {key!r}" if isinstance(key, str) else "a window of time"
+        problem = f"{what} does not fit the column {name!r} of type {kind}"
+        raise unwritable(
+            "partitions_not_mapped", f"{problem}. Change the key, or name another column"
+        ) from None
+
+
+def rows_inside(rows: Any, where: Where, schema: Any) -> Any:
+    """The rows of a partition, in the types of a table's schema. A column that is hard to compare excludes no row."""
+    for name, key in where.items():
+        kind = schema.field(name).type if name in schema.names else rows[name].type
+        kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+        kind = pa.string() if pa.types.is_string_view(kind) else kind
+        kinds = (
+            "timestamp",
+            "date",
+            *(("string", "large_string", "int", "bool") if isinstance(key, str) else ()),
+        )
+        if not str(kind).startswith(kinds):
+            continue
+        with fitting(key, name, pa.schema([(name, kind)])):
+            test = partition_test(name, kind, key)
+        # The writer may convert values that Arrow cannot.
+        with contextlib.suppress(pa.ArrowException):
+            typed = pa.table({name: rows[name].cast(kind, safe=False), "": range(len(rows))})
+            rows = rows.take(typed.filter(test)[""])
+    return rows

@@ -1,0 +1,134 @@
+"""A write to Delta or Iceberg is refused beforehand if possible, and gets no record without a new file."""
+
+from datetime import UTC, date, datetime
+from functools import partial
+
+import pyarrow as pa
+import pytest
+from pyiceberg.transforms import DayTransform, IdentityTransform
+
+import comity
+from comity.steps.python_api import in_lake
+from lake_clinic import Stored, asset_in, read, running_lake_clinic, visits, write
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lakes"),
+    pytest.mark.filterwarnings("ignore::UserWarning:pyiceberg"),
+]
+MORNING = datetime(2024, 1, 21, 10, tzinfo=UTC)
+LOCAL = MORNING.replace(tzinfo=None)
+only = partial(pytest.mark.parametrize, "table_in", indirect=True)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+        yield member
+
+
+@pytest.fixture(params=["delta", "iceberg"])
+def table_in(request, tmp_path):
+    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+
+
+def partitioned(stored, rows, column):
+    """Make the table, without rows. Iceberg keeps times by their day."""
+    stored.write(rows[:0], partition_by=column)
+    if stored.format == "iceberg":
+        transform = DayTransform() if pa.types.is_timestamp(rows[column].type) else IdentityTransform()
+        stored.load().update_spec().add_field(column, transform).commit()
+    return stored
+
+
+def seen(value):
+    return visits(1).append_column("seen", pa.array([value]))
+
+
+@pytest.mark.parametrize(
+    ("value", "key"),
+    [
+        (LOCAL, "2024-01-21"),
+        (MORNING, "2024-01"),
+        (date(2024, 1, 21), "2024"),
+        (MORNING, "2024-01-21 11:00+01:00"),
+    ],
+)
+def test_the_key_of_a_period_or_a_time_finds_its_rows(node, table_in, value, key):
+    stored, options = table_in("classed"), {"partition": key, "partition_column": "seen"}
+    partitioned(stored, seen(value), "seen").write(seen(value.replace(year=2023)))
+    assert write(node, stored, seen(value), **options).rows == 1
+    assert read(node, stored, **options) == [1]
+
+
+def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_in):
+    stored = partitioned(table_in("classed"), seen(LOCAL), "seen")
+    with pytest.raises(comity.WriteRefused, match="the key 'week 3' does not fit the column 'seen'"):
+        write(node, stored, None, partition="week 3", partition_column="seen")
+    for rows in (seen(LOCAL), seen(LOCAL).to_pandas()):
+        with pytest.raises(
+            comity.WriteRefused, match=r"no partition of this run, by 'seen': 1\. Nothing was"
+        ):
+            write(node, stored, rows, partition="2024-01-22", partition_column="seen")
+    if stored.format == "iceberg":
+        with pytest.raises(comity.WriteRefused, match="'day' tells partitions apart, and the table lacks it"):
+            write(node, stored, None, partition="2024-01-21", partition_column="day")
+    assert not stored.files()
+
+
+@pytest.mark.parametrize(("key", "why"), [("2", "no partition of this run"), ("north", "does not fit")])
+def test_the_first_write_is_checked_too(node, table_in, key, why):
+    stored = table_in("classed")
+    with pytest.raises(comity.WriteRefused, match=why):
+        write(node, stored, visits(1), partition=key, partition_column="id")
+    assert not stored.path.exists()
+
+
+@pytest.mark.parametrize("rules", ["own/several", "own/persons"])
+def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_in, rules):
+    stored, options = (
+        partitioned(table_in(rules), visits(), "id"),
+        {"partition": "1", "partition_column": "id"},
+    )
+    with pytest.raises(comity.WriteRefused, match="min_group_rows"):
+        write(node, stored, visits(1, 2), **options)
+    assert not stored.files()
+    rows = visits(1, 2, 3).set_column(0, "id", pa.array([1, 1, 2]))
+    if rules == "own/persons":
+        with pytest.raises(comity.WriteRefused, match="nobody can tell"):
+            write(node, stored, rows, **options)
+        assert not stored.files()
+        return
+    assert [write(node, stored, given, **options).rows for given in (rows, rows.slice(1))] == [2, 3]
+
+
+@only(["iceberg"])
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [
+        ("append", {}),
+        ("append", {"partition": "A", "partition_column": "ward"}),
+        ("append", {"merge_on": ["id"]}),
+        ("overwrite", {"write_mode": "overwrite"}),
+        ("overwrite", {"write_mode": "overwrite_schema"}),
+    ],
+)
+def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
+    stored = table_in("own/plain")
+    stored.write(visits(1, 2))
+    table = stored.load()
+    table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "audit").commit()
+    with pytest.raises(comity.WriteRefused, match="which has no new file"):
+        write(node, stored, visits(3, 4, 5), save=partial(getattr(table, method), branch="audit"), **options)
+
+
+def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in, monkeypatch):
+    stored, other = table_in("own/plain"), table_in("own/plain")
+    write(node, stored, visits(1))
+    assert write(node, stored, visits(1), save=lambda _: None, merge_on=["id"]).rows == 1
+    for has_library in (True, False):
+        # False: `load` itself imports the library.
+        monkeypatch.setattr(in_lake, "has_library", lambda answer=has_library: answer)
+        with pytest.raises(comity.WriteRefused, match="which has no new file"):
+            write(node, stored, visits(2), save=other.write)
+    assert write(node, stored, visits(2)).rows == 2
