@@ -60,6 +60,7 @@ _TYPES: Final = tuple(
         "pool_forms",
         "value_forms",
         "column_forms",
+        "ending_forms",
         "export_forms",
         "evidence_forms",
         "subject_forms",

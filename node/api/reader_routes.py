@@ -31,6 +31,7 @@ from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.operations import FromRequest
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
 from comity.node.coalition import proposing
+from comity.node.coalition.endings import own_endings
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.core import CoalitionCore
 from comity.node.facts import record_lookup
@@ -42,7 +43,6 @@ from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
 from comity.node.views.audit_mode_report import report as observation_report
 from comity.node.views.departures import departure
-from comity.node.views.endings import own_endings
 from comity.node.views.exports import exports_of
 from comity.node.views.health import status_with_health
 from comity.node.views.member_problems import undecidable

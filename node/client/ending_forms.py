@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, TypedDict
 
-from comity.node.clock import DAY_S
-
 EndingKind: TypeAlias = Literal[
     "certificate",
     "credential",
@@ -19,12 +17,16 @@ EndingKind: TypeAlias = Literal[
     "reference",
     "recognition",
 ]
-NOTICE_S: Final = 14 * DAY_S
+_DAY_S: Final = 86_400
+NOTICE_S: Final = 14 * _DAY_S
 """Steps and the node's health warn for so long before an end: time enough to renew, even over a holiday."""
-RENEWAL_S: Final = 30 * DAY_S
+RENEWAL_S: Final = 30 * _DAY_S
 """`comity renew` renews what ends so soon. The health warns of a certificate from then on."""
-MADE_TO_END_S: Final = 7 * DAY_S
+MADE_TO_END_S: Final = 7 * _DAY_S
 """A shorter life is for one piece of work, or a program renews it. Nobody gets a notice."""
+FREE_BYTES_MIN: Final = 64 * 1_048_576
+"""A node that cannot write stops. With less free space, a day of votes may not fit."""
+FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +34,19 @@ class Ending:
     """Something that ends or has ended, that nobody has revoked, and that has no successor."""
 
     id: str
+    """The id of its record, or a digest of its name and end."""
     kind: EndingKind
+    """Its kind."""
     name: str
     """Its subject, worker, table, data class or assets."""
     what: str
     """A phrase for people, such as "the credential of officer/1"."""
     member: str
+    """The organization that can renew it."""
     began: int
+    """When it began."""
     ends: int
+    """When it ends, or has ended."""
     coalition: str = ""
     """The id of its coalition; empty for a worker's token."""
     record: str = ""
@@ -64,8 +71,10 @@ class HealthProblem(TypedDict):
     check: str
     """The check of `comity node doctor` that it belongs to."""
     verdict: Literal["warning", "wrong"]
+    """`wrong` if steps fail because of it."""
     about: str
     """The member, subject or name that it is about; may be empty."""
     sentence: str
+    """The problem, for people."""
     command: str
     """A command that helps; may be empty."""

@@ -17,6 +17,8 @@ from typing import Final
 from comity.node.client.coalition_choice import HomeCoalition, label, present
 from comity.node.client.ending_forms import HealthProblem
 from comity.node.clock import Clock
+from comity.node.coalition.ending_words import ENDING_CHECKS, ending_problem
+from comity.node.coalition.endings import token_endings
 from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.home.home import Home
 from comity.node.home.let_end import let_end
@@ -33,8 +35,6 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.maintenance.restores import restore_findings
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
-from comity.node.views.endings import token_endings
-from comity.node.views.health import ENDING_CHECKS, ending_problem
 from comity.protocol.errors import ConfigError
 
 _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")

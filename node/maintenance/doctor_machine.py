@@ -15,11 +15,11 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
+from comity.node.client.ending_forms import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.address import bind_problem, host_and_port
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.messages.escaping import word
-from comity.node.views.health import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.writing.toml_values import date_of
 

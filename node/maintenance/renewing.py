@@ -1,4 +1,4 @@
-"""`comity renew`: signs successors on the same terms, and gives them to the node. `views/endings.py` lists what ends.
+"""`comity renew`: signs successors on the same terms, and gives them to the node.
 
 The running node only says what ends. The command signs, and only what the same key has signed before.
 """

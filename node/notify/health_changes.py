@@ -6,7 +6,7 @@ import math
 from typing import Final
 
 from comity.node.client.ending_forms import HealthProblem
-from comity.node.views.health import ENDING_CHECKS
+from comity.node.coalition.ending_words import ENDING_CHECKS
 
 LASTING_S: Final = 120.0
 """A problem of connections or votes is reported after so many seconds. A restart causes some for a moment."""

@@ -11,13 +11,13 @@ from comity.attestation.machines.pooling import offers_of
 from comity.attestation.machines.releasing import subject_of
 from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.ending_forms import MADE_TO_END_S, NOTICE_S, Ending
+from comity.node.coalition.ending_words import ending_sentence, renewal_command
+from comity.node.coalition.endings import GOVERNING, consent_endings, end_of, endings_among, token_ending
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.automation_credentials import automation_of
 from comity.node.home.home import Home
 from comity.node.home.worker_tokens import WorkerToken
-from comity.node.views.endings import GOVERNING, consent_endings, end_of, endings_among, token_ending
-from comity.node.views.health import ending_sentence, renewal_command
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.bodies.governance import Credential, OwnerPolicy
 from comity.protocol.pooling.records import is_for_questions

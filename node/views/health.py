@@ -10,32 +10,26 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.node.client.ending_forms import NOTICE_S, RENEWAL_S, Ending, EndingKind, HealthProblem
+from comity.node.client.ending_forms import (
+    FREE_BYTES_MIN,
+    FREE_BYTES_WARN,
+    NOTICE_S,
+    RENEWAL_S,
+    HealthProblem,
+)
+from comity.node.coalition.ending_words import ENDING_CHECKS, ENDS, ending_problem, home_option
+from comity.node.coalition.endings import own_endings
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
-from comity.node.home.home import ORGANIZATION_KEY, Home
+from comity.node.home.home import Home
 from comity.node.messages.escaping import word
 from comity.node.views import node_state
-from comity.node.views.endings import own_endings
-from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NodeStatus
 
-FREE_BYTES_MIN: Final = 64 * 1_048_576
-"""A node that cannot write stops. With less free space, a day of votes may not fit."""
-FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 ENDINGS_NAMED_MAX: Final = 10
 """Endings that are a problem of their own. The others are only counted."""
-CHECK_OF: Final[Mapping[EndingKind, str]] = {
-    "certificate": "certificate",
-    "credential": "credentials",
-    "token": "workers",
-    "consent": "owner_policy",
-}
-"""The doctor's check for an ending. All other kinds belong to `ENDS`."""
-ENDS: Final = "ends"
-ENDING_CHECKS: Final = (*CHECK_OF.values(), ENDS)
 CHECKS: Final = (*ENDING_CHECKS, "quorum", "node", "engine", "peer", "log", "coalition", "restore", "disk")
 _STATUS: Final = "comity node status"
 
@@ -78,35 +72,8 @@ def _of_endings(core: CoalitionCore) -> Iterator[HealthProblem]:
     due.sort(key=lambda ending: not ending.is_default)
     yield from (ending_problem(ending, now, home) for ending in due[:ENDINGS_NAMED_MAX])
     if more := len(due[ENDINGS_NAMED_MAX:]):
-        command = f"comity renew --check{_home_option(home)}"
+        command = f"comity renew --check{home_option(home)}"
         yield _problem(ENDS, f"{more} more things end soon, or have ended", command)
-
-
-def ending_problem(ending: Ending, now: int, home: Home | None) -> HealthProblem:
-    sentence = ending_sentence(ending, now) + (f": {ending.obstacle}" if ending.obstacle else "")
-    is_wrong = ending.ends <= now and ending.is_default and ending.kind != "consent"
-    check = CHECK_OF.get(ending.kind, ENDS)
-    return _problem(check, sentence, renewal_command(ending, home), ending.name, is_wrong=is_wrong)
-
-
-def ending_sentence(ending: Ending, now: int) -> str:
-    return f"{ending.what} {'expired' if ending.ends <= now else 'expires'} on {date_of(ending.ends)}"
-
-
-def renewal_command(ending: Ending, home: Home | None) -> str:
-    """The command that renews something, from any folder of the node's machine; empty if no command can."""
-    if ending.obstacle:
-        return ""
-    command = "comity renew" if ending.is_default else f"comity renew {ending.id[:12]}"
-    command += _home_option(home)
-    if ending.needs_key == "holder":
-        return f"{command} --key FILE"
-    has_key = home is None or home.key(ORGANIZATION_KEY).exists() or home.devices.exists()
-    return f"{command} --organization-key FILE" if ending.needs_key and not has_key else command
-
-
-def _home_option(home: Home | None) -> str:
-    return f" --home {word(home.path.absolute())}" if home is not None else ""
 
 
 def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:

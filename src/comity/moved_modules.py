@@ -155,7 +155,7 @@ MOVED: Final = {
     "node.store.statements": "node.store.sql_statements",
     "node.telemetry.metrics_facts": "node.telemetry.metrics_at_scrape",
     "node.views.code": "node.views.checkout_code",
-    "node.views.credential_ends": "node.views.endings",
+    "node.views.credential_ends": "node.coalition.endings",
     "node.views.keys": "node.views.key_holders",
     "node.views.listings": "node.views.paging",
     "node.views.lists": "node.views.api_listings",

@@ -11,12 +11,14 @@ from typing import Any, Final, Literal
 
 import typer
 
+from comity.attestation.authority.authoring import Author
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, minute
 from comity.node.client import NodeError, NodeNotRunningError
 from comity.node.client.ending_forms import RENEWAL_S, Ending
+from comity.node.coalition.ending_words import renewal_command
 from comity.node.home.home import Home
 from comity.node.home.let_end import note_let_end
 from comity.node.maintenance import renewing
@@ -24,8 +26,8 @@ from comity.node.maintenance.key_renewal import author_in
 from comity.node.messages.escaping import word
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.hand import Hand, is_prefix, now
-from comity.node.views.health import renewal_command
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
+from comity.protocol.writing.envelope import SignedRecord
 
 ALL: Final = "all"
 
@@ -100,8 +102,8 @@ def _all_endings(hand: Hand, hands: Sequence[Hand]) -> tuple[list[_Row], bool, l
 
 
 def _of_stopped_node(home: Home, hands: Sequence[Hand]) -> tuple[list[_Row], bool, list[str]]:
+    from comity.node.coalition.endings import own_endings
     from comity.node.stopped import stopped_node
-    from comity.node.views.endings import own_endings
 
     rows, failures = list[_Row](), list[str]()
     with stopped_node(home) as opened:
@@ -145,10 +147,10 @@ def _renew(at: SigningOptions, rows: Sequence[_Row], key: Path | None, *, is_run
         row.problem = row.ending.obstacle
         if not row.problem and row.ending.needs_key == "organization":
             by_hand[row.hand].append(row)
-    signed: list[tuple[Hand, Any]] = []
-    first = next(iter(by_hand), None)
-    author = first.organization(at.organization_key, first.coalition_id()) if first is not None else None
-    for hand, own in by_hand.items() if author is not None else ():
+    signed: list[tuple[Hand, list[tuple[Ending, SignedRecord, int]]]] = []
+    author: Author | None = None
+    for hand, own in by_hand.items():
+        author = author or hand.organization(at.organization_key, hand.coalition_id())
         with _noting_problem(own):
             within = author_in(author, hand, at.organization_key)
             signed.append((hand, renewing.signed_successors(hand, within, [row.ending for row in own])))

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from comity.node.clock import DAY_S
+from comity.node.coalition.endings import credential_ends
 from comity.node.facts.approvers import credential_rows
-from comity.node.views.endings import credential_ends
 from comity.node.views.node_state import credentials
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord

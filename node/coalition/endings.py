@@ -1,6 +1,6 @@
 """Lists everything that ends: certificates, credentials, tokens, offers, consents, waivers, agreements, code reviews.
 
-Functions of the core. `health.py` makes problems of them, `ending_warnings.py` warns steps, and
+Functions of the core. `views/health.py` makes problems of them, `views/ending_warnings.py` warns steps, and
 `maintenance/renewing.py` signs successors.
 """
 
@@ -351,8 +351,8 @@ def _subjects(core: CoalitionCore) -> dict[bytes, str]:
         assets = (asset for domain in domains for asset in assets_below(core.store, domain, core.coalition))
         names |= {subject_of(asset): asset for asset in assets}
     if has_statements(core):
-        assets = assets_below(core.store, core.identity.member, core.coalition)
-        names |= {source: asset for asset in assets for source in _newest_source(core, asset)}
+        own = assets_below(core.store, core.identity.member, core.coalition)
+        names |= {source: asset for asset in own for source in _newest_source(core, asset)}
     if names:
         _kept_subjects[core] = period, names
     return names
