@@ -60,6 +60,11 @@ class Ending:
     obstacle: str = ""
     """Why `comity renew` cannot renew it, and what helps instead."""
 
+    @property
+    def is_made_to_end(self) -> bool:
+        """Whether its life is too short for a notice. No step runs without the node's certificate and credential."""
+        return self.ends - self.began < MADE_TO_END_S and not self.is_default
+
     def is_due(self, now: int, within_s: int = NOTICE_S) -> bool:
         """Whether it has ended, or ends soon. The first half of a short life gets no notice."""
         return self.ends - now <= min(within_s, (self.ends - self.began) // 2)

@@ -121,7 +121,7 @@ def endings_among(
     endings: list[Ending] = []
     for last, group in lasts:
         ending = _ending(core, last, names or {})
-        if last.id in continued or ending.ends - ending.began < MADE_TO_END_S:
+        if last.id in continued or ending.is_made_to_end:
             continue
         if is_statement(last, 0) and _is_reviewed_again(
             core, last, [other for other, _ in lasts], names or {}
@@ -428,7 +428,7 @@ def token_endings(home: Home, member: str) -> list[Ending]:
     """The endings of the workers' tokens. The doctor says what is wrong with a damaged one."""
     with suppress(ConfigError):
         endings = (token_ending(token, member) for token in list_tokens(home))
-        return [ending for ending in endings if ending.ends - ending.began >= MADE_TO_END_S]
+        return [ending for ending in endings if not ending.is_made_to_end]
     return []
 
 

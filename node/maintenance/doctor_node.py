@@ -266,6 +266,15 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("owner_policy", "every class that it consents for exists")
 
 
+def ends(examined: Examination) -> list[DoctorFinding]:
+    """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
+    return [
+        ok("ends", "no offer, waiver, agreement or review needs renewal")
+        if examined.runs
+        else not_tried("ends", _DOWN)
+    ]
+
+
 def outdated(examined: Examination) -> Iterator[DoctorFinding]:
     """Name the assets that were made or copied under an earlier policy, and that the present one does not allow."""
     if not examined.runs or examined.file is None:
@@ -323,4 +332,4 @@ def _assets(ids: Iterable[str]) -> str:
     return first_of([assets_as_written(asset.partition("/")[2]) for asset in ids])
 
 
-CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, outdated, exports)
+CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, ends, outdated, exports)

@@ -34,7 +34,8 @@ from comity.protocol.writing.envelope import SignedRecord
 
 def next_end(ending: Ending) -> int:
     """The end of a successor that lives as many days."""
-    return now() + round((ending.ends - ending.began) / DAY_S) * DAY_S
+    life = ending.ends - ending.began
+    return now() + (round(life / DAY_S) * DAY_S or life)
 
 
 def signed_successors(

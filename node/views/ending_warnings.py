@@ -10,7 +10,7 @@ from comity.attestation.machines.nodes_in_force import nodes_of_members
 from comity.attestation.machines.pooling import offers_of
 from comity.attestation.machines.releasing import subject_of
 from comity.attestation.machines.supporting_records import chain_of
-from comity.node.client.ending_forms import MADE_TO_END_S, NOTICE_S, Ending
+from comity.node.client.ending_forms import NOTICE_S, Ending
 from comity.node.coalition.ending_words import ending_sentence, renewal_command
 from comity.node.coalition.endings import GOVERNING, consent_endings, end_of, endings_among, token_ending
 from comity.node.core.core import CoalitionCore
@@ -33,7 +33,7 @@ def ending_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None
     endings = [(core, token_ending(worker, core.identity.member))] if worker is not None else []
     for holder, part in together(core, bytes.fromhex(intent)) if intent else ():
         endings += ((holder, ending) for ending in _needed_endings(holder, part))
-    due = (pair for pair in endings if pair[1].is_due(now) and pair[1].ends - pair[1].began >= MADE_TO_END_S)
+    due = (pair for pair in endings if pair[1].is_due(now) and not pair[1].is_made_to_end)
     warnings = (_warning(*pair) for pair in sorted(due, key=lambda pair: pair[1].ends))
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
 

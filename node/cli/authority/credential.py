@@ -50,6 +50,12 @@ HolderKeyOption = Annotated[
 ]
 
 
+LifeOption = Annotated[
+    int | None,
+    number(
+        1, 3_650, "Days for which it is valid. Default: 90, or with --node-key as long as the certificate."
+    ),
+]
 ClassesOption = Annotated[
     list[str],
     option(
@@ -140,14 +146,7 @@ def issue(
     rows_per_answer: RowsOption = 0,
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
-    days: Annotated[
-        int | None,
-        number(
-            1,
-            3_650,
-            "Days for which it is valid. Default: 90, or with --node-key as long as the certificate.",
-        ),
-    ] = None,
+    days: LifeOption = None,
     delegations: Annotated[
         int, number(0, 7, "The number of further delegations that are allowed below it.")
     ] = 0,
@@ -340,23 +339,28 @@ def revoke(
         for twin in elsewhere:
             state = "revoked, too" if twin["revocation"] else "still in force: revoke it, too"
             console.print(f"  its counterpart {short(twin['record'])} in {twin['coalition']} is {state}")
-        if before.automation:
-            left = ", ".join(short(other) for other in before.others)
-            console.print(
-                f"  runs without a ticket now use the newest credential that is left: {left}"
-                if left
-                else "  this node has no other credential for runs without a ticket"
-            )
-        for other in () if before.automation else before.others:
-            console.print(
-                f"  the same key still holds another credential: comity credential revoke {other[:16]}"
-            )
+        _say_others(console, before.others, is_automation=before.automation)
         if reach is not None:
             console.print(f"  {_revocation_progress(reach)}")
 
     show(value, at.as_json, say)
     if reach is not None and not reach["effective"]:
         raise typer.Exit(1)
+
+
+def _say_others(console: Console, others: tuple[str, ...], *, is_automation: bool) -> None:
+    """Name the credentials that the key of a revoked one still holds, such as the one before a renewal."""
+    if not is_automation:
+        for other in others:
+            console.print(
+                f"  the same key still holds another credential: comity credential revoke {other[:16]}"
+            )
+    elif others:
+        console.print(
+            f"  runs without a ticket now use the newest credential that is left: {', '.join(map(short, others))}"
+        )
+    else:
+        console.print("  this node has no other credential for runs without a ticket")
 
 
 def _counterparts(

@@ -146,12 +146,12 @@ def withdraw_transition(
         if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
             warnings.append(f"{short(taken)} was withdrawn before: nothing changes")
         # A renewal leaves the earlier record in force until its end.
-        terms = itemgetter("member", "type", "asset", "purpose", "tier_to", "to")
+        terms = itemgetter("member", "type", "asset", "purpose", "tier_to")
         same = {terms(row) for row in rows if row["transition"] == taken}
         for row in (row for row in rows if terms(row) in same and row["transition"] != taken):
             if row["state"] == "in force":
                 warnings.append(
-                    f"the same is still in force: comity transition withdraw {row['transition'][:16]}"
+                    f"one with the same outputs is still in force: comity transition withdraw {row['transition'][:16]}"
                 )
     warn(warnings, strict=False)
     sentence = f"{signed.header.member} withdraws {short(taken)}."

@@ -114,6 +114,8 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     token = issue(Home(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
     clock.day = 100
     assert set(problems(north)) == {"officer/1", f"{NORTH}/result", "etl-1"}
+    doctor = north.comity("node", "doctor")["checks"]
+    assert all(problem in doctor for problem in problems(north).values())
     assert renewed(north) == {}
     done = renewed(north, "officer/1", "etl-1")
     rows = {row["credential"]: row for row in north.reader().credentials()}

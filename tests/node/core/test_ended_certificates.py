@@ -102,11 +102,10 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
         said = await north.until(lambda status: status["reachable"] == 1)
         (south,) = [member for member in said["members"] if member["member"] == SOUTH]
         assert south["problem"].startswith("its certificate, as it is held here, ended on ")
-        assert south["cure"] == "comity coalition sign"
+        assert south["cure"] == "comity renew"
 
 
-async def test_a_renewed_certificate_counts_only_after_a_restart(place: Path) -> None:
-    """Until then, status and metrics speak of the old one, so its alert goes on."""
+async def test_a_renewed_certificate_counts_without_a_restart(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
     clock = MovedClock()
     clock.ahead = 340 * DAY_S
@@ -124,13 +123,10 @@ async def test_a_renewed_certificate_counts_only_after_a_restart(place: Path) ->
         await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
         clock.ahead += 5
         problem, later = await told()
-        assert problem.startswith("this node still uses its old certificate")
-        assert later < left < 30 * DAY_S
+        assert problem == ""
+        assert left < 30 * DAY_S < later
         clock.ahead += 30 * DAY_S
-        problem, _ = await told()
-        assert problem.endswith(
-            "its votes do not count: restart the node, which then uses its new certificate"
-        )
+        assert (await told())[0] == ""
 
 
 async def test_a_node_that_was_restored_elsewhere_is_told_to_stop(place: Path) -> None:

@@ -28,7 +28,7 @@ from comity.node.home.home import NODE_KEY, Home, write_observed
 from comity.node.maintenance import doctor_home, doctor_machine
 from comity.node.maintenance.doctor import examine
 from comity.node.maintenance.doctor_findings import CHECKS, DoctorFinding, Examination
-from comity.node.maintenance.doctor_node import credentials, epoch, quorum
+from comity.node.maintenance.doctor_node import epoch, quorum
 from comity.node.signing.credentials import sign_revocation
 from comity.node.signing.publications import owner_policy_record
 from comity.node.store.queries import Store
@@ -89,6 +89,7 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
         "log",
         "credentials",
         "owner_policy",
+        "ends",
         "exports",
     }
 
@@ -281,7 +282,7 @@ def test_a_certificate_that_ends_soon(home: Home) -> None:
     )
     assert (soon.verdict, after.verdict) == ("warning", "wrong")
     assert "days" in soon.sentence
-    assert all(each.command.startswith("comity coalition sign --home ") for each in (soon, after))
+    assert all(each.command.startswith("comity renew --home ") for each in (soon, after))
 
 
 def test_a_clock_before_the_first_epoch(home: Home) -> None:
@@ -519,58 +520,25 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_credentials_and_consents_that_end_or_name_nothing(place: Path) -> None:
+async def test_credentials_that_are_missing_and_consents_that_name_nothing(place: Path) -> None:
     async with inhabited(found(place, SOLO)) as houses:
         house = houses[NORTH]
         none = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert (none.verdict, none.sentence[:15]) == ("warning", "there is none f")
-        await equip(house, days=5)
-        ending = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
-        assert (ending.verdict, ending.about) == ("warning", f"spiffe://{NORTH}/node/n1")
-        assert problem_of(ending.command) == ""
-        assert "--class data-steward --previous" in ending.command
         await equip(house, days=90)
         renewed = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert renewed.verdict == "ok"
         # The preview of a pull request is made to end.
         await run(house, "preview", "start", "pr-11", "--class", "data-steward")
         assert await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials")) == renewed
-        await equip(house, subject="automation/pr-12", days=5, realms=("preview/pr-12",))
-        preview = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
-        assert "automation in preview/pr-12 expires on" in preview.sentence
-        assert "--realm preview/pr-12" in preview.command
-        assert problem_of(preview.command) == ""
         author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
         record = owner_policy_record(author, ["helth=live", "released=standing:3"], None)
         await submit_record(house, record)
         listed = await house.ask(NodeClient.owner_policies, "reader")
         assert [row["member"] for row in listed] == [NORTH]
         said = await trio.to_thread.run_sync(lambda: of(looked(house.home), "owner_policy"))
-        assert [finding.verdict for finding in said] == ["warning", "warning"]
+        assert [finding.verdict for finding in said] == ["warning"]
         assert "helth" in said[0].sentence
-        assert "the standing consent for released expires on" in said[1].sentence
-
-
-def test_a_credential_that_has_ended_is_renewed_with_its_terms(home: Home) -> None:
-    ended = {
-        "member": NORTH,
-        "credential": "ab" * 32,
-        "subject": "automation/main",
-        "subject_kind": "automation",
-        "state": "expired",
-        "not_after": 1_800_000_000,
-        "classes": ["data-steward"],
-        "actions": ["materialize"],
-        "assets": [f"{NORTH}/**"],
-        "purposes": [],
-        "realms": ["production"],
-        "classes_unknown": [],
-    }
-    status = answers()["status"] | {"member": NORTH}
-    told = Examination(home, SystemClock(), {}, answers={"status": status, "credentials": [ended]})
-    (finding,) = credentials(told)
-    assert finding.sentence.startswith("the credential for automation in production expired on 2027-01-15")
-    assert f"--subject automation/main --class data-steward --previous {'ab' * 32}" in finding.command
 
 
 async def test_a_credential_for_a_preview_stands_for_none_of_production(place: Path) -> None:
@@ -586,8 +554,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
         assert "1 in force" in (await said())[0]
         production = await equip(house, days=5)
         await equip(house, days=90, realms=("preview/pr-12",))
-        (ending,) = await said()
-        assert ending.startswith("the credential for automation expires on")
+        assert "2 in force" in (await said())[0]
         revocation = await trio.to_thread.run_sync(
             lambda: sign_revocation(hand_of(house.home), production.id.hex(), "rotated")
         )

@@ -22,6 +22,7 @@ from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files
 from comity.node.home.worker_tokens import issue, list_tokens
 from comity.node.maintenance.config_check import check_home
+from comity.node.maintenance.doctor import examine
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination
 from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers
 from comity.protocol.errors import ConfigError
@@ -52,14 +53,14 @@ def looked(home: Home) -> dict[str, DoctorFinding]:
 def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
     assert looked(home)[""].verdict == "ok"
     now = int(time.time())
-    issue(home, "soon", ("*/**",), "production", now, now + DAY_S)
-    issue(home, "over", ("*/**",), "production", now - 2 * DAY_S, now - DAY_S)
+    issue(home, "soon", ("*/**",), "production", now - 30 * DAY_S, now + DAY_S)
+    issue(home, "errand", ("*/**",), "production", now - 2 * DAY_S, now - DAY_S)
+    issue(home, "over", ("*/**",), "production", now - 30 * DAY_S, now - DAY_S)
     issue(home, "later", ("*/**",), "production", now, now + 90 * DAY_S)
-    assert {about: finding.command for about, finding in looked(home).items()} == {
-        "over": "comity worker revoke over",
-        # The token is still in use: without a new one its worker would stop.
-        "soon": "comity worker issue NAME --asset PATTERN",
-    }
+    findings = {row.about: row for row in examine(home, SystemClock(), {}) if row.check == "workers"}
+    assert findings.keys() == {"over", "soon"}
+    assert findings["over"].sentence.startswith("the token of the worker over expired on")
+    assert findings["soon"].command.startswith("comity renew ")
     # A certificate that the node had made long ago, and a port that somebody else has.
     server_files(home, read_config(home.config), now - 80 * DAY_S)
     assert "the node renews it while it runs" in looked(home)["certificate"].sentence
