@@ -43,6 +43,7 @@ from comity.dagster_bridge.dagster_facts.version_check import (
     ATTACHED,
     DBT_VERSION,
     FAILING,
+    IN_CHILD,
     LOADING,
     PASSING,
     REPORTING,
@@ -145,7 +146,7 @@ def current_step() -> StepExecutionContext | None:
 def is_step_process() -> bool:
     """Whether Dagster's default executor has started this process for one step. If in doubt, it has not."""
     functions = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return "_execute_command_in_child_process" in functions
+    return IN_CHILD in functions
 
 
 def variables_in(folder: Path) -> dict[str, str]:

@@ -36,6 +36,8 @@ DBT_VERSION: Final = "_cli_version"
 """How a resource of `dagster-dbt` keeps the version of dbt, for which it starts dbt."""
 ATTACHED: Final = "_metadata_accumulator"
 """The attribute of a step's context with the metadata that its function adds to outputs and assets."""
+IN_CHILD: Final = "_execute_command_in_child_process"
+"""The function in which Dagster's default executor runs a step, in the step's own process."""
 
 _READ: Final = 0
 _KEPT: Final = -1
@@ -62,8 +64,10 @@ _NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     },
     "dagster._core.execution.plan.inputs": {LOADING: 2},
     "dagster._core.execution.plan.execute_step": {PASSING: 2, STORING: 3, SAYING: 5},
+    "dagster._core.executor.child_process_executor": {IN_CHILD: _READ},
     # IO managers
     "dagster:InputContext": {
+        "_dagster_type": _KEPT,
         "_definition_metadata": _KEPT,
         "_resources_cm": _KEPT,
         "_asset_partitions_subset": _KEPT,

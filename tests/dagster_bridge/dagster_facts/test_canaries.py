@@ -250,10 +250,13 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         gone.setattr(dg.InputContext, "__init__", lambda self: None)
         gone.delattr(QueuedRunCoordinator, "get_run_queue_config")
         gone.delattr(dagster_dbt.DbtCliResource, "_cli_version")
+        gone.delattr("dagster._core.executor.child_process_executor._execute_command_in_child_process")
         with pytest.raises(ConfigError) as excinfo:
             check_dagster()
     for name in (
         "InputContext._definition_metadata",
+        "InputContext._dagster_type",
+        "._execute_command_in_child_process",
         "QueuedRunCoordinator.get_run_queue_config",
         "DbtCliResource._cli_version",
     ):
