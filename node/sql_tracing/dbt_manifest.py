@@ -7,7 +7,7 @@ nor Dagster has to be installed here.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, cast
@@ -78,6 +78,7 @@ class DbtStatement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class _Manifest(msgspec.Struct, frozen=True):
     nodes: dict[str, _Node]
     sources: dict[str, _Node]
+    functions: dict[str, _Node] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +88,7 @@ class DbtTable:
     Attributes:
         id: dbt's unique id, such as `model.shop.orders`.
         asset: the name of the asset in Dagster, without the member's domain.
-        parents: the ids of the tables that it reads, through ephemeral models, too.
+        parents: the ids of the tables that it reads, through ephemeral models and functions, too.
         columns: the metadata of each column that the project describes.
         types: the declared types of columns.
         described: reads the classes and sources of its columns, which takes some time.
@@ -112,7 +113,7 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
     """
     try:
         read = msgspec.convert(manifest, _Manifest)
-        nodes = read.nodes | read.sources
+        nodes = read.nodes | read.sources | (read.functions or {})
         keys = {unique_id: _asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
         raise ConfigError(f"this is not a manifest of dbt: {exc}") from exc
@@ -198,6 +199,18 @@ def _added_by_dbt(node: _Node) -> dict[str, frozenset[str]]:
     )
     added = {"dbt_scd_id": key | time, "dbt_updated_at": time, "dbt_valid_from": time, "dbt_valid_to": time}
     return {(renamed.get(name) or name).lower(): read for name, read in added.items()}
+
+
+def dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> set[str]:
+    """The unique ids of some nodes, and of all that they read over any number of steps, also through functions."""
+    ancestors, waiting = set(parents), list(parents)
+    while waiting:
+        unique_id = waiting.pop()
+        section: Any = manifest.get("functions" if unique_id.startswith("function.") else "nodes") or {}
+        more = set(section.get(unique_id, {}).get("depends_on", {}).get("nodes", ())) - ancestors
+        ancestors |= more
+        waiting += more
+    return ancestors
 
 
 def dbt_keeps_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:

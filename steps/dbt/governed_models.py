@@ -15,6 +15,7 @@ from typing import Any
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.value_forms import PermitValues
+from comity.node.sql_tracing.dbt_manifest import dbt_ancestors
 from comity.protocol.bodies.engine_media_types import AS_VIEW
 from comity.protocol.deciding.replaced_values import without_lists
 from comity.protocol.errors import ConfigError
@@ -55,9 +56,11 @@ class HeldModels:
         self._began_ns = time.time_ns() - COARSE_NS
         self._unchecked = dict(plan.sources.assets)
         self._seeds: dict[str, str] = {}
+        self._graph: Mapping[str, Any] = {}
 
     def parsed(self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]) -> str:
         """Check once that dbt has parsed the files that the intent names, and that none was touched meanwhile."""
+        self._graph = graph
         planned, self._unchecked = self._unchecked, {}
         if not (models := sorted(planned.keys() & graph["nodes"].keys())):
             return ""
@@ -206,7 +209,7 @@ class HeldModels:
     def _values_of(self, model: Model) -> PermitValues | None:
         """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
         values = self._plan.values
-        if values is None or not any(map(self._grown.get, model.ancestors())):
+        if values is None or not any(map(self._grown.get, dbt_ancestors(self._graph, model.parents))):
             return values
         earlier = {
             asset: replace(history, replaced=without_lists(history.replaced))
@@ -218,7 +221,7 @@ class HeldModels:
         """The columns that this run has withheld from the models that a growing table is made from."""
         with self._lock:
             withheld = {name: set(part.columns) for name, part in self._withheld.items() if part.columns}
-        above = model.ancestors() if withheld and model.keeps_table else ()
+        above = dbt_ancestors(self._graph, model.parents) if withheld and model.keeps_table else ()
         return {column for name in above for column in withheld.get(name, ())}
 
     def _refuse(self, model: Model, cause: TermForm, *more: str) -> Exception:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from dagster_dbt.asset_utils import default_asset_key_fn, get_upstream_unique_ids
 
-from comity.node.sql_tracing.dbt_manifest import dbt_tables
+from comity.node.sql_tracing.dbt_manifest import dbt_ancestors, dbt_tables
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import assets_as_written
 
@@ -51,6 +51,21 @@ def test_tables_are_named_as_in_dagster() -> None:
         assert assets_as_written(table.asset).split("/") == default_asset_key_fn(props).path
         assert set(table.parents) == get_upstream_unique_ids(manifest, props)
     assert len(tables["model.shop.orders"].parents) == 2
+
+
+def test_a_model_reads_the_tables_of_its_functions() -> None:
+    functions = {
+        "function.shop.inner": node("function", "inner", "model.shop.orders"),
+        "function.shop.outer": node("function", "outer", "function.shop.inner", "model.shop.between"),
+    }
+    caller = node("model", "caller", "function.shop.outer")
+    manifest = {"nodes": NODES | {"model.shop.caller": caller}, "sources": SOURCES, "functions": functions}
+    tables = {table.id: table for table in dbt_tables(manifest)}
+    assert not tables.keys() & functions.keys()
+    others = {name: {} for name in ("exposures", "metrics", "semantic_models", "saved_queries", "unit_tests")}
+    assert set(tables["model.shop.caller"].parents) == get_upstream_unique_ids(manifest | others, caller)
+    assert "model.shop.orders" in tables["model.shop.caller"].parents
+    assert {"model.shop.orders", *SOURCES} <= dbt_ancestors(manifest, ["function.shop.inner"])
 
 
 def test_metadata_and_contracts_are_read_from_either_place() -> None:
