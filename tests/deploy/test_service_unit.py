@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 import json
 import re
 import signal
@@ -15,6 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from comity.node.cli.operating.node_detach_and_stop import logout_warnings
 from comity.node.home.home import Home
 from comity.node.maintenance.service_unit import write_service_unit
 from comity.node.telemetry.systemd import Readiness
@@ -159,6 +161,27 @@ def test_a_node_says_that_it_serves_lives_and_ends(place: Path, ear: socket.sock
             process.wait()
         if process.stdout is not None:
             process.stdout.close()
+
+
+@pytest.mark.parametrize(
+    ("main", "drop_in", "warns"),
+    [
+        ("#KillUserProcesses=no", "", False),
+        ("#KillUserProcesses=yes", "", True),
+        ("#KillUserProcesses=no", "KillUserProcesses = true", True),
+        ("KillUserProcesses=yes", "KillUserProcesses=no", False),
+        ("KillUserProcesses=yes", f"KillExcludeUsers=other {getpass.getuser()}", False),
+        ("KillUserProcesses=yes", "KillOnlyUsers=other", False),
+    ],
+)
+def test_a_detached_node_warns_if_a_logout_ends_it(
+    tmp_path: Path, main: str, drop_in: str, *, warns: bool
+) -> None:
+    assert logout_warnings(tmp_path) == []
+    (folder := tmp_path / "etc/systemd/logind.conf.d").mkdir(parents=True)
+    folder.with_name("logind.conf").write_text(f"[Login]\nKillExcludeUsers=\n{main}\n")
+    (folder / "site.conf").write_text(f"[Login]\n{drop_in}\n")
+    assert bool(logout_warnings(tmp_path)) == warns
 
 
 def test_an_abstract_name_is_told_too() -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
+import re
 import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final
@@ -15,6 +18,7 @@ from typing import Any, Final
 import typer
 
 from comity.node.cli.terminal.errors import fail
+from comity.node.cli.terminal.output import warn
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import Refused
 from comity.node.home.home import Home
@@ -54,6 +58,7 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
             process.terminate()
             raise
     if line.get("ready"):
+        warn(logout_warnings(), strict=False)
         return line | {"pid": process.pid, "log": str(log)}
     status = process.wait()
     if "error" not in line:
@@ -66,6 +71,36 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
         fail(refusal, as_json=as_json)
     except typer.Exit:
         raise typer.Exit(status) from None
+
+
+def logout_warnings(root: Path = Path("/")) -> list[str]:
+    """A warning if systemd's logind is set to end this user's processes at logout; otherwise empty."""
+    folders = [root / top / "systemd" for top in ("usr/lib", "usr/local/lib", "run", "etc")]
+    drop_ins = {file.name: file for folder in folders for file in folder.glob("logind.conf.d/*.conf")}
+    mains = [folder / "logind.conf" for folder in folders if (folder / "logind.conf").exists()]
+    text = ""
+    for file in (*mains[-1:], *map(drop_ins.__getitem__, sorted(drop_ins))):
+        with suppress(OSError):
+            text += f"{file.read_text(errors='replace')}\n"
+    # A comment shows the default with which this system's logind was built.
+    lines = [
+        *re.findall(r"(?m)^#(KillUserProcesses)=(.*)", text),
+        *re.findall(r"(?m)^ *(Kill\w+) *=(.*)", text),
+    ]
+    settings = {"KillExcludeUsers": "root", **{name: value.strip() for name, value in lines}}
+    user = ""
+    with suppress(KeyError):
+        user = pwd.getpwuid(os.getuid()).pw_name
+    kills = settings.get("KillUserProcesses", "").lower() in ("yes", "y", "true", "t", "on", "1")
+    if only := settings.get("KillOnlyUsers", "").split():
+        kills = user in only
+    if user in settings["KillExcludeUsers"].split():
+        return []
+    warning = (
+        "This machine ends your processes when you log out (KillUserProcesses in logind.conf), and so the node."
+        " To keep it running, run it as a service: see docs/operate.md."
+    )
+    return [warning] if kills else []
 
 
 def _await_json_line(process: subprocess.Popen[bytes], output: int) -> dict[str, Any]:
