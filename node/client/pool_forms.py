@@ -39,6 +39,10 @@ class OfferForm:
     """A lower limit than that of the terms."""
     days: int = 365
     """The days for which the offer holds."""
+    encoding: str = ""
+    """The encoding of a CSV file that is not UTF-8. Without it, the node assumes CP1252, and says so."""
+    time_zone: str = ""
+    """The zone in which zoned times get their day. Without it, each time has the day that its file shows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +115,8 @@ class OwnOffer:
     """Their distinct persons."""
     form: OfferForm | None = None
     """The options with which the table was offered."""
+    assumptions: list[str] = field(default_factory=list[str])
+    """The code page and the time zone that the node has used for the table, each with the option for another."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -200,7 +200,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
         context, walls: the measurement of the runner, and what confines its sandbox.
         worn: whether the sandbox is to be replaced, because it is near a limit. From a runner: it has not done the job,
             because its project is outdated, and a new runner has to do it.
-        misfits, withheld, persons, lacks_memory, file: about an offered table, and its answer.
+        misfits, assumptions, withheld, persons, lacks_memory, file: about an offered table, and its answer.
     """
 
     code: str = ""
@@ -220,6 +220,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     rows_made: int = 0
     parts: list[LookPart] = []
     misfits: list[str] = []
+    assumptions: list[str] = []
     withheld: list[tuple[str, str, str]] = []
     persons: int = 0
     lacks_memory: bool = False

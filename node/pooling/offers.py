@@ -172,7 +172,9 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     if core.observed().covers(asset):
         raise refused(f"{asset} is in audit mode, so its rules would not apply", "stop audit mode for it")
     table = _own_usable_table(core, asset) if form.asset else None
-    stamp = sha256(encode([asset, table.ids() if table is not None else _file_state(Path(form.file))]))
+    state = table.ids() if table is not None else _file_state(Path(form.file))
+    # Another reading of the same bytes is another table. Offers without these options keep their stamps.
+    stamp = sha256(encode([asset, state, *filter(None, (form.encoding, form.time_zone))]))
     data_keys.make_secret(home)
     return OfferedData(
         form=form,
@@ -205,7 +207,10 @@ def _file_state(path: Path) -> list[str]:
     try:
         state = path.stat()
     except (OSError, ValueError) as exc:
-        raise refused(f"the node cannot read {path}: {getattr(exc, 'strerror', exc)}") from exc
+        hint = (
+            "a node that runs as a service has its own /tmp, and may not see /home: move the file, as to /srv"
+        )
+        raise refused(f"the node cannot read {path}: {getattr(exc, 'strerror', exc)}", hint) from exc
     return [str(value) for value in (path, state.st_ino, state.st_size, state.st_ctime_ns)]
 
 

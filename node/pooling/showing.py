@@ -83,7 +83,8 @@ def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done
         )
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)
-    return OwnOffer(table, core.name, source, entry, problems, checked.rows_made, checked.persons, form)
+    rows, persons = checked.rows_made, checked.persons
+    return OwnOffer(table, core.name, source, entry, problems, rows, persons, form, checked.assumptions)
 
 
 def question_entries(

@@ -81,9 +81,8 @@ class Site:
             try:
                 done = await self._runners.do(POOL, CheckOffer(data, new_memory=is_new))
                 if done.code or done.misfits:
-                    raise offers.refused(
-                        "nothing is offered.\n" + "\n".join(done.misfits or [failure_of(done)])
-                    )
+                    reasons = done.misfits or [failure_of(done)]
+                    raise offers.refused("\n".join(["nothing is offered.", *reasons, *done.assumptions]))
             except BaseException:
                 if is_new:
                     with trio.CancelScope(shield=True):

@@ -45,8 +45,9 @@ from comity.steps.permits.masking import (
     texts_in,
 )
 from comity.steps.permits.obligations import changes_in
-from comity.steps.tables.arrow import Table, pa, pq
+from comity.steps.tables.arrow import BATCH_ROWS, Table, pa
 from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.parquet_reader import ParquetReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,9 @@ class ExtractTable:
 
     def batches(self, column: str) -> Iterator[Table]:
         for name in self.files:
-            with pq.ParquetFile(name) as file:
-                if column in file.schema_arrow.names:
-                    yield from (pa.table(batch) for batch in file.iter_batches(columns=[column]))
+            file = ParquetReader(name)
+            if column in file.names:
+                yield from map(pa.table, file.batches(BATCH_ROWS, [column]))
 
 
 def _values(permitted: PermittedOutput) -> PermitValues:
@@ -102,7 +103,7 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
 def extract_table(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> ExtractTable:
     """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
     values = _values(permitted)
-    columns = list(dict.fromkeys(name for file in files for name in pq.read_schema(file).names))
+    columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
     lists = {
         (_list_of(term, values), any_case(name))
         for term in permitted.obligations
@@ -132,10 +133,9 @@ def _with_pseudonyms(files: Iterable[str]) -> set[str]:
     """The columns of some files that have pseudonyms, in lower case."""
     columns: set[str] = set()
     for name in files:
-        with pq.ParquetFile(name) as file:
-            for batch in file.iter_batches():
-                new = (column for column in batch.schema.names if any_case(column) not in columns)
-                columns.update([any_case(column) for column in new if has_pseudonyms(batch.column(column))])
+        for batch in ParquetReader(name).batches(BATCH_ROWS):
+            new = (column for column in batch.schema.names if any_case(column) not in columns)
+            columns.update([any_case(column) for column in new if has_pseudonyms(batch.column(column))])
     return columns
 
 

@@ -38,10 +38,11 @@ from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import kept_in
-from comity.steps.tables.arrow import arrow_table, pa, pq
+from comity.steps.tables.arrow import arrow_table, pa
 from comity.steps.tables.data_frames import PANDAS, concatenated
 from comity.steps.tables.formats import MEDIA_TYPES, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.tables.parquet_reader import ParquetReader
 
 
 class UnreadError(ComityError):
@@ -205,7 +206,7 @@ def _measured(files: Sequence[str]) -> MeasuredVersion:
         with Path(name).open("rb") as file:
             hashlib.file_digest(file, lambda: digest)
             size += file.tell()
-        rows += pq.read_metadata(name).num_rows
+        rows += ParquetReader(name).rows
     return MeasuredVersion(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
 
 

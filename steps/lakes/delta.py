@@ -15,8 +15,9 @@ from urllib.parse import unquote
 
 from comity.steps.lakes.partitions import Where, fitting, partition_test
 from comity.steps.lakes.port import DataFile, Lake
-from comity.steps.tables.arrow import Table, pa, pc, pq
+from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import unwritable
+from comity.steps.tables.parquet_reader import ParquetReader, microsecond_options
 
 LOG: Final = "_delta_log"
 VERSION_MIN: Final = (1, 6, 6)
@@ -100,7 +101,8 @@ class Delta(Lake):
     def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
         wanted = {data.file.name for data in files}
         try:
-            fragments = {part.path: part for part in self._table.to_pyarrow_dataset().get_fragments()}
+            dataset = self._table.to_pyarrow_dataset(parquet_read_options=microsecond_options())
+            fragments = {part.path: part for part in dataset.get_fragments()}
         except import_module("deltalake.exceptions").DeltaProtocolError:
             # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
             scan = self._table.scan(list(dict.fromkeys([*names, *self.where])))
@@ -180,7 +182,7 @@ def log_of(store: Any) -> Iterator[tuple[str, dict[str, list[Any]]]]:
             if name.endswith(".json"):
                 rows = [json.loads(line) for line in opened.read().splitlines() if line.strip()]
             else:
-                rows = pq.ParquetFile(opened).read().to_pylist()
+                rows = ParquetReader(opened).read().to_pylist()
         kinds = ("metaData", "add", "remove", "cdc")
         yield name, {kind: [row[kind] for row in rows if row.get(kind)] for kind in kinds}
 

@@ -18,8 +18,9 @@ from comity.protocol.writing.encoding import pack
 from comity.steps.lakes.partitions import Where
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
-from comity.steps.tables.arrow import Table, pa, pc, pq
+from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.open_file import PART_BYTES
+from comity.steps.tables.parquet_reader import ParquetReader
 from comity.steps.tables.seen_tables import SeenTable
 
 Hashes: TypeAlias = dict[str, tuple[str, int]]
@@ -130,8 +131,8 @@ class Lake(ABC):
     def columns_in(self, file: str) -> Iterator[FileColumn]:
         """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
         with self._open(file) as opened:
-            footer = pq.read_metadata(opened)
-        schema, rows = footer.schema.to_arrow_schema(), footer.num_rows
+            footer = ParquetReader(opened)
+        schema, rows = footer.footer_schema, footer.rows
         fields = [(field, partial(self._cells, file, field.name)) for field in schema]
         if any(id_of(field) == _DELETE_FILE for field in schema):
             # A delete file of Iceberg may repeat the rows that it deletes.
@@ -155,7 +156,7 @@ class Lake(ABC):
 
     def _cells(self, file: str, name: str, inner: str = "") -> Any:
         with self._open(file) as opened:
-            cells = pq.ParquetFile(opened).read(columns=[name])[name]
+            cells = ParquetReader(opened).read([name])[name]
         return pc.struct_field(cells, [inner]) if inner else cells
 
     def seen_with_deleted_rows(self) -> SeenTable:
@@ -171,7 +172,7 @@ class Lake(ABC):
         rows: dict[str, int] = {}
         for data in self.files:
             with self._open(data.file.name) as opened:
-                rows[data.file.name] = pq.read_metadata(opened).num_rows
+                rows[data.file.name] = ParquetReader(opened).rows
         return SeenTable(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
 
     def _path(self, name: str) -> str:
@@ -245,7 +246,7 @@ class Lake(ABC):
         if not self.where or not self.files:
             return sorted(self.fields)
         with self._open(min(data.file.name for data in self.files)) as opened:
-            in_file = pq.read_schema(opened).names
+            in_file = ParquetReader(opened).names
         return sorted(
             field
             for name, field in zip(self.schema.names, self.fields, strict=True)

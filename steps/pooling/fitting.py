@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.offered_files import read_offered
+from comity.steps.pooling.zoned_days import days_of_texts, days_of_times, has_zone
 from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.csv_normalizing import BETWEEN, MINUS, NOTHING, NUMBERS
 from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pc
@@ -29,11 +30,15 @@ _YEAR_LAST: Final = r"^(\d\d?)[./-](\d\d?)[./-](\d{4})$"
 
 @dataclass(frozen=True, slots=True)
 class FittedColumns:
-    """The columns that fit, their names at the site, and a sentence for each other column. Sentences quote values."""
+    """The columns that fit, their names at the site, and a sentence for each other column. Sentences quote values.
+
+    `zoned` are the site's names of the columns whose days come from times with a zone.
+    """
 
     table: Table
     sources: dict[str, str]
     misfits: dict[str, str]
+    zoned: list[str]
 
 
 class _MisfitError(Exception):
@@ -41,15 +46,21 @@ class _MisfitError(Exception):
 
 
 def fit(
-    table: Table, terms: Terms, columns: Mapping[str, str], values: Mapping[str, Mapping[str, str]]
+    table: Table,
+    terms: Terms,
+    columns: Mapping[str, str],
+    values: Mapping[str, Mapping[str, str]],
+    zone: str = "",
 ) -> FittedColumns:
     """Fit each column of the terms. The person's column becomes text.
 
     Args:
         columns: the site's name for a column of the terms.
         values: for a column of the terms, the terms' value for a value of the site. An empty value is missing.
+        zone: the time zone in which times with a zone get their day. Without it, they have the day that they show.
     """
     fitted, sources, misfits = table.select([]), dict[str, str](), dict[str, str]()
+    zoned: list[str] = []
     mappings = {name.casefold(): mapping for name, mapping in values.items()}
     for name in terms.names:
         column, source = terms.column(name), site_name(table, name, columns)
@@ -65,8 +76,12 @@ def fit(
         cells = decoded(without_views(table.select([source])).column(0))
         try:
             cells = _mapped(cells, mappings.get(name.casefold(), {}))
-            fitted = fitted.append_column(name, _fit_column(cells, column) if column else _person_ids(cells))
+            fitted = fitted.append_column(
+                name, _fit_column(cells, column, zone) if column else _person_ids(cells)
+            )
             sources[name] = source
+            if column and column.type == "date":
+                zoned += [source] * has_zone(cells)
         except _MisfitError as exc:
             misfits[name] = f"The column {source!r} {exc}{leave_out}."
         except pa.ArrowException:
@@ -74,7 +89,7 @@ def fit(
             misfits[name] = (
                 f"The column {source!r} has the type {cells.type}: convert it to {wanted}{leave_out}."
             )
-    return FittedColumns(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits)
+    return FittedColumns(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits, zoned)
 
 
 def site_name(table: Table, name: str, columns: Mapping[str, str]) -> str | None:
@@ -139,9 +154,9 @@ def _person_ids(cells: Any) -> Any:
     return ids
 
 
-def _fit_column(cells: Any, column: Column) -> Any:
+def _fit_column(cells: Any, column: Column, zone: str) -> Any:
     """The typed values, if the terms list them all."""
-    typed = _typed(cells, column)
+    typed = _typed(cells, column, zone)
     if not column.values:
         return typed
     is_listed = pc.is_in(typed, value_set=_typed(pa.array(column.values), column))
@@ -165,17 +180,17 @@ def _excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
     return ", ".join(repr(value[:60]) for value in values[:shown]) + more
 
 
-def _typed(cells: Any, column: Column) -> Any:
+def _typed(cells: Any, column: Column, zone: str = "") -> Any:
     if column.type == "text":
         return as_text(cells)
     if (column.type, cells.type) == ("float", pa.float64()):
         return _finite(cells, column)
     if column.type == "date" and pa.types.is_timestamp(cells.type):
-        return cells.cast(pa.date32(), safe=False)
+        return days_of_times(cells, zone)
     distinct = pc.unique(cells.cast(pa.string()) if pa.types.is_null(cells.type) else cells)
     texts = without_placeholders(as_text(distinct))
     if column.type == "date":
-        typed = _dates(texts, column)
+        typed = days_of_texts(texts, _dates(texts, column), zone)
     elif column.type == "boolean":
         lower = pc.utf8_lower(texts)
         _require(pc.is_in(lower, value_set=pa.array(_TRUE + _FALSE)), texts, column, "true or false")

@@ -184,16 +184,28 @@ class Memory:
         reach = int(rows[: entry.least].sum())
         return Context(entry.least, owners, by_owner, starts, reach, width, partial(self._array, entry))
 
-    def number(self, table: str, columns: Mapping[str, Array], person: str) -> tuple[Numbering, Array] | None:
+    def number(
+        self,
+        table: str,
+        columns: Mapping[str, Array],
+        person: str,
+        zone: str,
+        has_same_days: Callable[[str], bool],
+    ) -> tuple[Numbering, Array] | None:
         """Number the rows of a version, from the hashes of its columns.
 
-        Returns None if figures have left about a table of this name, and its rows cannot be recognised.
+        Returns None if figures have left about a table of this name, and its rows cannot be recognised. It also does if
+        `zone` gives rows other days than the ledger's zone. Rows then move along a chain of periods, and a sum over
+        several periods can reveal those of one midnight.
         """
+        if not columns:
+            return None
         ids: list[int] = [
             number for (number,) in self._database.execute("SELECT id FROM ledgers ORDER BY id")
         ]
         named = [number for number in ids if table in self._names(number)[0]]
         answered = [number for number in ids if self._value("SELECT 1 FROM layers WHERE ledger = ?", number)]
+        replaced = list(named)
         for number in named or ids:
             tables, names = self._names(number)
             hashes = [self._column(number, place) for place in range(len(names))]
@@ -202,25 +214,31 @@ class Memory:
             if not named and 2 * len(places) <= min(len(columns), len(names)):
                 continue
             numbers = ledger.match(columns, places, person)
-            if numbers is not None:
+            if numbers is None:
+                continue
+            if has_same_days(self._zone(number)):
                 ledger.update(columns, places, numbers)
-                self._store(number, ledger, table)
+                self._store(number, ledger, table, zone)
                 return Numbering(self.name, number, places, places.get(person)), numbers
-        if set(named) & set(answered):
+            replaced.append(number)
+        if set(replaced) & set(answered):
             return None
         number = max(ids, default=0) + 1
         ledger, places = Ledger([], [], [], np.zeros(0, bool)), dict[str, int]()
         numbers = np.full(len(next(iter(columns.values()))), -1)
         ledger.update(columns, places, numbers)
-        self._store(number, ledger, table, replaced=named)
+        self._store(number, ledger, table, zone, replaced)
         return Numbering(self.name, number, places, places.get(person)), numbers
 
-    def _store(self, number: int, ledger: Ledger, table: str, replaced: Sequence[int] = ()) -> None:
+    def _store(
+        self, number: int, ledger: Ledger, table: str, zone: str, replaced: Sequence[int] = ()
+    ) -> None:
         with self._database:
             # Drafts about a ledger that this one replaces can no longer be committed.
             self._database.executemany("DELETE FROM ledgers WHERE id = ?", [(old,) for old in replaced])
             self._database.execute("REPLACE INTO ledgers VALUES (?)", (number,))
             self._write(b"names %d" % number, msgpack.encode([sorted({table, *ledger.tables}), ledger.names]))
+            self._write(b"zone %d" % number, zone.encode())
             self._write(b"present %d" % number, ledger.present.tobytes())
             for place, column in enumerate(ledger.hashes):
                 self._write(b"column %d %d" % (number, place), column.tobytes())
@@ -283,6 +301,12 @@ class Memory:
 
     def _names(self, ledger: int) -> tuple[list[str], list[str]]:
         return msgpack.decode(self._read(b"names %d" % ledger), type=tuple[list[str], list[str]])
+
+    def _zone(self, ledger: int) -> str:
+        """The zone in which a ledger's times have their days. A ledger of Comity 0.4 has no such part."""
+        return bytes(
+            self._value("SELECT body FROM parts WHERE name = ?", b"zone %d" % ledger) or b""
+        ).decode()
 
     def _column(self, ledger: int, place: int) -> Array:
         return np.frombuffer(self._read(b"column %d %d" % (ledger, place)), "<u4")

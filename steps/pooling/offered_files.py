@@ -12,38 +12,60 @@ from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, written_table
 from comity.steps.tables.csv_normalizing import NOTHING, NUMBERS, uniform_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError, unwritable
-from comity.steps.tables.pandas_types import pc
+from comity.steps.tables.pandas_types import pc, schema_metadata
 
 _CURE: Final = (
     "save it as Parquet, or as CSV in UTF-8 with commas, decimal points and the names in the first line"
 )
 _TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
+_ASSUMED: Final = b"comity: assumed encoding"
+"""The entry in a table's metadata with the encoding that was assumed for its file."""
 
 
-def read_offered(path: Path) -> Table:
-    """Read a file as people save it.
+def read_offered(path: Path, encoding: str = "") -> Table:
+    """Read a file as people save it. `encoding` is for a CSV file that is not UTF-8, and has no byte-order mark.
 
     Raises:
         ConfigError: the file cannot be read, is not a table, or has several readings.
     """
     try:
         data = path.read_bytes()
-        return written_table(data, "parquet") if data.startswith(b"PAR1") else _csv_table(data, CsvSettings())
+        if data.startswith(b"PAR1"):
+            return written_table(data, "parquet")
+        return _csv_table(data, CsvSettings(encoding=encoding))
     except OSError as exc:
         raise ConfigError(f"{path} cannot be read: {exc.strerror}. Name a CSV or Parquet file") from exc
     except UnwritableError as exc:
-        # An offer has none of the settings that the reader suggests.
-        problem = re.sub(r"(:|, or) (for a CSV file, )?set `.*", f": {_CURE}", str(exc))
+        # An offer has no other setting of those that the reader suggests.
+        problem = str(exc).replace("set `encoding` to", "add --encoding with")
+        problem = re.sub(r"(:|, or) (for a CSV file, )?set `.*", f": {_CURE}", problem)
         raise ConfigError(f"{path}: {problem}") from None
+
+
+def assumed_encoding(table: Table) -> list[str]:
+    """A sentence if `read_offered` had to assume the encoding of this table's file."""
+    encoding = schema_metadata(table.schema).get(_ASSUMED, b"").decode(errors="replace")
+    sentence = (
+        f"The file is not UTF-8, so Comity assumed the encoding {encoding}. If it has another one, add --encoding,"
+        " as in `--encoding cp1250` for Central European Windows."
+    )
+    return [sentence] if encoding else []
 
 
 def _csv_table(data: bytes, settings: CsvSettings) -> Table:
     try:
         uniform = uniform_csv(data, settings)
     except UnwritableError as exc:
+        if settings.encoding and "set `encoding`, such as" in str(exc):
+            raise unwritable(
+                "not_a_table", re.sub(", such as.*", " to the file's encoding", str(exc))
+            ) from None
         if encoding := re.search(r'`encoding = "([\w-]+)"`', str(exc)):
-            return _csv_table(data, replace(settings, encoding=encoding[1]))
+            table = _csv_table(data, replace(settings, encoding=encoding[1]))
+            return table.replace_schema_metadata({**schema_metadata(table.schema), _ASSUMED: encoding[1]})
+        if "leave out `encoding`" in str(exc):
+            return _csv_table(data, replace(settings, encoding=""))
         if header := re.search(r"does not have the names: set `header = (\d+)`", str(exc)):
             return _csv_table(data, replace(settings, header=int(header[1])))
         if "set `decimal" not in str(exc):

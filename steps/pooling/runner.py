@@ -56,6 +56,7 @@ from comity.steps.pooling.fitting import read_offered
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.zoned_days import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import pa
@@ -124,6 +125,7 @@ class SiteRunner(Runner):
 
     def _check(self, job: CheckOffer) -> Done:
         data = job.data
+        require_zone(data.form.time_zone)
         if job.new_memory:
             Path(data.memory).unlink(missing_ok=True)
             self._memory(data)
@@ -135,6 +137,7 @@ class SiteRunner(Runner):
             misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
             message=f"No sum or mean of {binary} leaves: with only two values, that would be a count"
             * bool(binary),
+            assumptions=table.assumptions,
             rows_made=table.rows,
             persons=table.persons,
             lacks_memory=self._memory(data) is None or table.is_unrecognised,
@@ -241,7 +244,7 @@ class SiteRunner(Runner):
 
     def _read_file(self, data: OfferedData) -> Any:
         if self._file is None:
-            self._file = read_offered(Path(data.form.file))
+            self._file = read_offered(Path(data.form.file), data.form.encoding)
         return self._file
 
     def _table(self, course: Course, data: OfferedData) -> SiteTable:
@@ -291,7 +294,8 @@ class SiteRunner(Runner):
             kept = whole(extracts.permitted_part(kept, with_position, met))
             require_same_zeros(source, permitted)
         positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
-        table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, self._memory(data))
+        memory, zone = self._memory(data), form.time_zone
+        table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone)
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))
 
 
@@ -309,5 +313,7 @@ def _digest_of(table: Any) -> str:
 
 
 if __name__ == "__main__":
-    os.nice(NICENESS)
+    # The systemd unit forbids the call.
+    with suppress(OSError):
+        os.nice(NICENESS)
     main(msgspec.json.decode(sys.argv[1], type=RunnerSettings), SiteRunner)

@@ -14,14 +14,17 @@ from msgspec.structs import replace
 
 from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
 from comity.protocol.pooling.terms import Terms
-from comity.steps.pooling.fitting import fit, site_name
+from comity.steps.pooling.fitting import FittedColumns, fit, site_name
 from comity.steps.pooling.layers import Array, Cells, mixed, np
 from comity.steps.pooling.measures import Measure
 from comity.steps.pooling.memory import Memory, Numbering
+from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.pooling.row_numbers import value_hashes
+from comity.steps.pooling.zoned_days import other_days, zone_used
 from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.duckdb_types import quoted
 from comity.steps.tables.pandas_types import pa, pc, pd
+from comity.steps.tables.parquet_reader import with_spark_zone
 
 OTHER_COLUMNS_MAX: Final = 16
 """Columns outside of the terms that help to recognise a row. Each costs the memory four bytes a row."""
@@ -41,6 +44,7 @@ class SiteTable:
 
     Attributes:
         misfits: a sentence for the operator about each column that questions cannot use.
+        assumptions: sentences for the operator about the encoding and the time zone.
         is_unrecognised: figures have left about an earlier version whose rows cannot be matched with these rows.
             The table then answers as if the memory were lost.
     """
@@ -54,8 +58,22 @@ class SiteTable:
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
         memory: Memory | None,
+        *,
+        zone: str = "",
     ) -> None:
-        fitted = fit(kept, replace(terms, person=None), columns, values)
+        def fitted_in(zone: str) -> FittedColumns:
+            timed = with_spark_zone(kept, source.schema) if zone else kept
+            return fit(timed, replace(terms, person=None), columns, values, zone)
+
+        def has_same_days(earlier: str) -> bool:
+            if earlier == zone or fitted_in(earlier).table.equals(fitted.table):
+                return True
+            if memory and memory.latest:
+                self.assumptions.append(other_days(earlier))
+            return False
+
+        fitted = fitted_in(zone)
+        self.assumptions = [*assumed_encoding(source), *zone_used(fitted.zoned, zone)]
         self.terms, self.misfits, self.rows = terms, fitted.misfits, len(positions)
         places = np.asarray(positions, np.int64)
         person, ids = places + 1, None
@@ -73,7 +91,11 @@ class SiteTable:
         self.is_unrecognised = False
         numbers = places
         if memory and self.persons and not memory.is_full:
-            numbers = self._numbered(source, ids, columns, memory)[places]
+            by_column, person_column = self._hashes(source, ids, columns, memory)
+            numbered = memory.number(terms.name, by_column, person_column, zone, has_same_days)
+            self.is_unrecognised = numbered is None
+            if numbered is not None:
+                self.numbering, numbers = numbered[0], numbered[1][places]
         # A person's rows are shuffled, so that a sample of first rows is not one of early rows.
         order = np.argsort(person.astype(np.int64) << 32 | mixed(numbers).astype(np.uint32))
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
@@ -95,7 +117,10 @@ class SiteTable:
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
 
-    def _numbered(self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory) -> Array:
+    def _hashes(
+        self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory
+    ) -> tuple[dict[str, Array], str]:
+        """The hashes by which the memory recognises rows, and the name of the person's column."""
         offered = [name for column in self.terms.names if (name := site_name(source, column, columns))]
         # pandas and R write the positions of rows into such columns. A position does not identify a row.
         others = [
@@ -109,10 +134,7 @@ class SiteTable:
             with contextlib.suppress(pa.ArrowException, KeyError):
                 cells = ids if name == person else without_views(source.select([name])).column(0)
                 hashes[name] = value_hashes(cells, memory.key)
-        numbered = memory.number(self.terms.name, hashes, person) if hashes else None
-        self.is_unrecognised = numbered is None
-        self.numbering, numbers = numbered or (None, np.arange(source.num_rows))
-        return numbers
+        return hashes, person
 
     def grouped(self, plan: Plan) -> tuple[Cells, list[Any]]:
         """The rows that pass a plan's filter in their groups, and for each part of a group its text in each row.

@@ -211,12 +211,14 @@ def _shape(path: Path) -> tuple[int, tuple[str, ...]]:
     form = FORMATS.get(path.suffix.removeprefix(".").lower())
     if form is None or not path.is_file():
         return 0, ()
-    from comity.steps.tables.arrow import parse_table, pq
+    from comity.steps.tables.arrow import parse_table
+    from comity.steps.tables.csv_normalizing import with_commas
+    from comity.steps.tables.parquet_reader import ParquetReader
 
     if form == "parquet":
-        described = pq.read_metadata(path)
-        return described.num_rows, tuple(described.schema.to_arrow_schema().names)
-    table: Any = parse_table(path.read_bytes(), form, as_arrow=True)
+        described = ParquetReader(path)
+        return described.rows, tuple(described.names)
+    table: Any = parse_table(with_commas(path.read_bytes()), form, as_arrow=True)
     return table.num_rows, tuple(table.column_names)
 
 

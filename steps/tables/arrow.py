@@ -30,6 +30,7 @@ from comity.steps.tables.pandas_types import (
     pandas_frame,
     whole_table_of,
 )
+from comity.steps.tables.parquet_reader import ParquetReader
 
 # pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -38,7 +39,7 @@ pd: Any = importlib.import_module("pandas")
 
 
 class _Parquet:
-    """`pyarrow.parquet`, from its first use. It loads clients of cloud stores, and many steps write no Parquet."""
+    """`pyarrow.parquet` for writing, from its first use. It loads clients of cloud stores, so it is slow."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(importlib.import_module("pyarrow.parquet"), name)
@@ -222,7 +223,7 @@ def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds
                 _check_csv(data, bounds)
             frame = csv_cells.data_frame(data)
             return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
-        file = pq.ParquetFile(pa.BufferReader(data))
+        file = ParquetReader(pa.BufferReader(data))
         table = file.read() if bounds is None else _read_within(file, bounds)
         return table if as_arrow else pandas_frame(table)
 
@@ -239,7 +240,7 @@ def written_table(data: bytes, form: Format) -> Table:
             names = csv_cells.column_names(data)
             check_names(names)
             return csv_cells.written_cells(data, names)
-        table = pq.ParquetFile(pa.BufferReader(data)).read()
+        table = ParquetReader(pa.BufferReader(data)).read()
         check_names(column_names(table))
         return table
 
@@ -273,21 +274,21 @@ def csv_summary(data: bytes, columns: Iterable[str], *, adopted: bool = False) -
         return CsvSummary(tuple(names), table.num_rows, table.select(wanted))
 
 
-def _read_within(file: Any, bounds: ReadBounds) -> Table:
+def _read_within(file: ParquetReader, bounds: ReadBounds) -> Table:
     """Read a Parquet file in batches of rows, because a few bytes of the file may stand for any number of values."""
-    rows = int(file.metadata.num_rows)
+    rows = file.rows
     if bounds.rows is not None and rows != bounds.rows:
         raise unwritable(
             "rows_not_as_signed", f"the file says {rows} rows, its record {bounds.rows}", rows=rows
         )
-    _check_size(rows * len(file.schema_arrow.names) * CELL_BYTES_MIN, bounds)
+    _check_size(rows * len(file.names) * CELL_BYTES_MIN, bounds)
     size = 0
     batches: list[Any] = []
-    for batch in file.iter_batches(batch_size=BATCH_ROWS):
+    for batch in file.batches(BATCH_ROWS):
         size += batch.nbytes
         _check_size(size, bounds)
         batches.append(batch)
-    return pa.Table.from_batches(batches, schema=file.schema_arrow)
+    return pa.Table.from_batches(batches, schema=file.schema)
 
 
 def _check_csv(data: bytes, bounds: ReadBounds) -> None:

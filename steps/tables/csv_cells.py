@@ -119,6 +119,11 @@ def cells(
     return table.rename_columns([names[position] for position in read])
 
 
+def text_frame(data: bytes) -> Any:
+    """The cells as texts in a pandas data frame. Empty cells are missing, and so are the last cells of a short row."""
+    return pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False, na_values=[""])
+
+
 def in_batches(file: Any, schema: Any) -> Iterator[Any]:
     """The cells of an open file as texts, in batches. An empty cell without quotes is missing."""
     reading = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)

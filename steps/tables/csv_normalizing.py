@@ -45,11 +45,24 @@ _MARKS: Final = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 """Byte-order marks. UTF-32 goes first, because its mark begins with the mark of UTF-16."""
+_STATA: Final = (
+    b"<stata_dta>",
+    *(bytes([release, order, 1]) for release in range(104, 116) for order in (1, 2)),
+)
+_SAS: Final = (bytes(12) + b"\xc2\xea\x81\x60", b"header record*******", b"**compressed** ")
 _OTHER_FORMATS: Final = {
     b"par1": 'a Parquet file: set `format = "parquet"`',
     b"pk\3\4": "an Excel workbook or another ZIP archive: save the table as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook: save the table as CSV",
     b"\x1f\x8b": "compressed with gzip: write it without compression",
+    **dict.fromkeys((b"\xfd7zxz", b"(\xb5/\xfd", b"7z\xbc\xaf"), "compressed: write it without compression"),
+    **dict.fromkeys(_STATA, "a Stata file: export the table as CSV"),
+    **dict.fromkeys((b"$fl2", b"$fl3"), "an SPSS file: export the table as CSV"),
+    **dict.fromkeys(_SAS, "a SAS file: export the table as CSV"),
+    **dict.fromkeys((b"rdx2\n", b"rdx3\n", b"x\n\0\0"), "a data file of R: export the table as CSV"),
+    b"arrow1\0": "an Arrow or Feather file: export the table as CSV",
+    b"sqlite format 3\0": "an SQLite database: export the table as CSV",
+    b"%pdf-": "a PDF document: export the table as CSV",
     **dict.fromkeys((b"<!doctype", b"<html"), "a web page: look there for the reason"),
     **dict.fromkeys((b"<?xml", b'{"', b'[{"'), "XML or JSON: write the table as CSV"),
 }
@@ -120,6 +133,15 @@ def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
     return csv_cells.with_quotes(
         written, [name for name in _columns_text_by_quotes(table, written) if name not in changed]
     )
+
+
+def with_commas(data: bytes) -> bytes:
+    """A file that is only checked, in UTF-8 and with commas. A file with several readings is returned as it is."""
+    with contextlib.suppress(UnwritableError):
+        table = _recognised(_File(data, _encoding_of(data, CsvSettings())), CsvSettings())
+        if (table.file.encoding, table.file.separator) != (_UTF8, ","):
+            return _uniform_bytes(table)
+    return data
 
 
 def _refuse(problem: str) -> NoReturn:
@@ -247,16 +269,26 @@ def _encoding_of(data: bytes, settings: CsvSettings) -> str:
     beginning = data.removeprefix(codecs.BOM_UTF8)[:_BEGINNING].lstrip().lower()
     if other := next((kind for start, kind in _OTHER_FORMATS.items() if beginning.startswith(start)), ""):
         _refuse(f"it is {other}")
+    if b"ASCII SPSS PORT FILE" in data[:_BEGINNING]:
+        _refuse("it is an SPSS file: export the table as CSV")
     marked = next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), "")
     if not marked and not settings.encoding and _UNMARKED.match(data):
         order = "be" if data.startswith(b"\0") else "le"
         _refuse(f'it seems to be UTF-16 without a byte-order mark: set `encoding = "utf-16-{order}"`')
     encoding = marked or settings.encoding or _UTF8
+    if _is_binary(data, encoding):
+        _refuse("it is not text, but a binary file: export the table as CSV")
     if codecs.lookup(encoding).name in ("utf-8", _UTF8):
         return _UTF8
     if not marked and not data.isascii() and _is_text(data, _UTF8):
         _refuse(f"its letters are UTF-8, and not {encoding}: leave out `encoding`")
     return encoding
+
+
+def _is_binary(data: bytes, encoding: str) -> bool:
+    """Whether the first line has a zero character, in a file that is not UTF-8."""
+    first_line = _File(data, encoding).text().readline(_DECODED_BYTES)
+    return "\0" in first_line and not _is_text(data, _UTF8)
 
 
 def _is_text(data: bytes, encoding: str) -> bool:

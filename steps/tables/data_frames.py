@@ -169,7 +169,21 @@ def concatenated(tables: Sequence[Table]) -> Table:
                 table = table.set_column(place, field.name, pa.nulls(0))
         return table
 
-    return pa.concat_tables(map(yielding, tables), promote_options="permissive")
+    def coarse(table: Table) -> Table:
+        for place, field in enumerate(table.schema):
+            if field.name in in_microseconds and pa.types.is_timestamp(field.type):
+                table = table.set_column(
+                    place, field.name, table[place].cast(pa.timestamp("us", field.type.tz))
+                )
+        return table
+
+    try:
+        return pa.concat_tables(map(yielding, tables), promote_options="permissive")
+    except pa.ArrowInvalid:
+        # Arrow takes the finer unit, and nanoseconds cannot hold the year 9999. A cast that loses a digit fails.
+        fields = (field for table in tables for field in table.schema)
+        in_microseconds = {field.name for field in fields if getattr(field.type, "unit", "") == "us"}
+        return pa.concat_tables(map(coarse, map(yielding, tables)), promote_options="permissive")
 
 
 @shows_no_value

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, BinaryIO, Final
 
@@ -29,6 +29,7 @@ from comity.steps.tables.arrow import (
 from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, next_batch
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
+from comity.steps.tables.parquet_reader import Int96Times, ParquetReader
 
 GROUP_BYTES: Final = 128 * 1_048_576
 """Size at which a row group ends early. It is in memory while it is written."""
@@ -70,10 +71,12 @@ class ParquetTable:
     file: OpenFile | bytes
     chosen: tuple[str, ...] | None = None
     """The columns that the table has, in this order; None for all that are in the file."""
+    times: list[Int96Times] = field(default_factory=list[Int96Times], compare=False, repr=False)
+    """The result of the first reader's look at the times. It serves all later readers of the file."""
 
     @property
     def schema(self) -> Any:
-        schema = self._parquet().schema_arrow
+        schema = self.reader().schema
         if self.chosen is None:
             return schema
         return pa.schema([schema.field(name) for name in self.chosen], metadata=schema.metadata)
@@ -83,10 +86,10 @@ class ParquetTable:
         return [str(name) for name in self.schema.names]
 
     def __len__(self) -> int:
-        return int(self._parquet().metadata.num_rows)
+        return self.reader().rows
 
     def select(self, names: Sequence[str]) -> ParquetTable:
-        return ParquetTable(self.file, tuple(names))
+        return ParquetTable(self.file, tuple(names), self.times)
 
     def view(self) -> Any:
         """The file from its beginning, for one more reader."""
@@ -102,22 +105,25 @@ class ParquetTable:
         Raises:
             UnwritableError: the file is no Parquet table, or was changed.
         """
-        batches = self._parquet().iter_batches(batch_size=BATCH_ROWS, columns=self.chosen)
+        batches = self.reader().batches(BATCH_ROWS, self.chosen)
         while (batch := next_batch(batches)) is not None:
             yield self._ordered(pa.Table.from_batches([batch]))
 
     @shows_no_value
     def whole(self) -> Table:
         """All rows, in memory."""
-        return self._ordered(self._parquet().read(columns=self.chosen))
+        return self._ordered(self.reader().read(self.chosen))
 
     def _ordered(self, table: Table) -> Table:
         """The columns as they were chosen. Arrow reads them in the order of the file."""
         return table if self.chosen is None else table.select(list(self.chosen))
 
-    def _parquet(self) -> Any:
+    def reader(self) -> ParquetReader:
+        """One more reader of the whole file."""
         with parsing("parquet"):
-            return pq.ParquetFile(self.view(), pre_buffer=False)
+            reader = ParquetReader(self.view(), next(iter(self.times), None))
+            self.times[:] = [reader.times]
+            return reader
 
 
 def reader_of(table: ParquetTable) -> Any:
@@ -129,17 +135,14 @@ def reader_of(table: ParquetTable) -> Any:
 
 def relation_of(table: ParquetTable) -> Any:
     """The table as a relation of DuckDB, which reads the columns and rows that a query needs."""
-    dataset: Any = importlib.import_module("pyarrow.dataset")
-    form = dataset.ParquetFileFormat()
-    fragment = form.make_fragment(table.view())
-    source = dataset.FileSystemDataset([fragment], table.schema, form)
+    source = table.reader().dataset(table.schema)
     return importlib.import_module("duckdb").connect().from_arrow(source)
 
 
 def query_of(table: ParquetTable) -> Any:
     """The table as a `LazyFrame` of polars, which reads the columns that a query needs. None if polars cannot do so."""
     polars: Any = importlib.import_module("polars")
-    kinds = [field.type for field in table.schema]
+    kinds = list(table.schema.types)
     if any(map(pa.types.is_dictionary, kinds)) or not hasattr(polars.LazyFrame, "collect_batches"):
         # The categories of a column are only known from all rows.
         return None

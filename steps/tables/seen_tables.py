@@ -13,9 +13,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd, pq
+from comity.steps.tables import csv_cells
+from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd
+from comity.steps.tables.csv_normalizing import with_commas
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table
 from comity.steps.tables.open_file import AnyPath, files_below
+from comity.steps.tables.parquet_reader import ParquetReader
 
 _PARQUET: Final = b"PAR1"
 _LOGS: Final = ("_delta_log/", "metadata/")
@@ -147,10 +150,10 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
                 return None
             with file.open("rb") as opened:
                 is_parquet = opened.read(len(_PARQUET)) == _PARQUET
-                described = pq.read_metadata(opened) if is_parquet else None
+                described = ParquetReader(opened) if is_parquet else None
             if described is not None:
-                schemas.append(described.schema.to_arrow_schema())
-                columns, count = schemas[-1].names, described.num_rows
+                schemas.append(described.footer_schema)
+                columns, count = schemas[-1].names, described.rows
             elif csv and file.suffix.lower() == ".csv":
                 table = _csv_cells(file, None)
                 columns, count = table.column_names, table.num_rows
@@ -178,11 +181,11 @@ def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
 
 def _parquet_cells(file: AnyPath, names: Sequence[str]) -> Table:
     with file.open("rb") as opened:
-        return pq.ParquetFile(opened).read(columns=list(names))
+        return ParquetReader(opened).read(list(names))
 
 
 def _csv_cells(file: AnyPath, names: Sequence[str] | None) -> Table:
     with file.open("rb") as opened:
-        frame = pd.read_csv(opened, dtype=str, keep_default_na=False, na_values=[""])
+        frame = csv_cells.text_frame(with_commas(opened.read()))
     table = pa.table({name: array_of(frame[name]) for name in frame.columns})
     return table if names is None else table.select(names)

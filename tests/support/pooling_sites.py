@@ -85,12 +85,15 @@ class Site:
         *,
         kept: Sequence[int] | None = None,
         values: Mapping[str, Mapping[str, str]] | None = None,
+        zone: str = "",
         **columns: str,
     ) -> None:
         positions = pa.array(np.arange(len(source)) if kept is None else kept, pa.int64())
         permitted = source.drop_columns([columns.get(terms.person, terms.person)] if terms.person else [])
         permitted = permitted if kept is None else permitted.take(positions)
-        self.table = SiteTable(source, permitted, positions, terms, columns, values or {}, self.memory)
+        self.table = SiteTable(
+            source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone
+        )
 
     def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> Draft:
         terms = self.table.terms

@@ -80,6 +80,9 @@ PersonsOption = Annotated[
 ApprovalOption = Annotated[
     str, option("CLASS", "With --table: the class of authority that approves each answer at its site.")
 ]
+EncodingOption = Annotated[
+    str, option("NAME", "With --table: the encoding of CSV samples that are not UTF-8. Default: cp1252.")
+]
 FingerprintOption = Annotated[
     str | None,
     option(
@@ -112,6 +115,7 @@ def invite(
     table: TablesOption = None,
     person: PersonsOption = None,
     approval: ApprovalOption = "",
+    encoding: EncodingOption = "",
     closed: ClosedOption = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
@@ -137,8 +141,6 @@ def invite(
 
     if fingerprint is not None and not member:
         raise ConfigError("--fingerprint is for named founders: add --member, or give --expect-key instead")
-    if not table and (person or approval):
-        raise ConfigError("--person and --approval describe a table: add --table FILE")
     if not name and (asset or table or purpose or policy or taxonomy or automation):
         raise ConfigError(
             "--table, --asset, --purpose, --policy, --taxonomy and --automation are for a new coalition: add --name"
@@ -150,7 +152,7 @@ def invite(
         )
     if closed is not None and not asset:
         raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
-    tables, guesses = proposed_tables(table or [], person or [], approval)
+    tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
     founding = None
     if name:
         rules = partial(Founding.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables)

@@ -17,8 +17,12 @@ if TYPE_CHECKING:
     from comity.steps.pooling.proposed_terms import ProposedTable
 
 
-def proposed_tables(samples: Sequence[str], persons: Sequence[str], approval: str) -> tuple[str, list[str]]:
+def proposed_tables(
+    samples: Sequence[str], persons: Sequence[str], approval: str, encoding: str = ""
+) -> tuple[str, list[str]]:
     """Check the options and samples. Return the tables in TOML, and sentences on the guesses in them."""
+    if not samples and (persons or approval or encoding):
+        raise ConfigError("--person, --approval and --encoding describe a table: add --table FILE")
     if approval and not has_form(approval, ClassName):
         raise ConfigError("--approval: name a class of authority, such as data-protection-officer")
     files = dict(map(_name_and_file, samples))
@@ -28,7 +32,8 @@ def proposed_tables(samples: Sequence[str], persons: Sequence[str], approval: st
         raise ConfigError("give --person once for all tables, or once for each --table, in their order")
     text, notes = "", list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
-        table = _propose_from_sample(name, path, person)
+        table, assumed = _propose_from_sample(name, path, person, encoding)
+        notes += [f"{name}: {sentence}" for sentence in assumed]
         text += _in_toml(name, table, approval)
         if not person:
             guess = (
@@ -53,15 +58,17 @@ def _name_and_file(sample: str) -> tuple[str, Path]:
     return name, Path(file).expanduser()
 
 
-def _propose_from_sample(name: str, path: Path, person: str) -> ProposedTable:
+def _propose_from_sample(
+    name: str, path: Path, person: str, encoding: str
+) -> tuple[ProposedTable, list[str]]:
     try:
-        from comity.steps.pooling.fitting import read_offered
+        from comity.steps.pooling.offered_files import assumed_encoding, read_offered
         from comity.steps.pooling.proposed_terms import propose_table
     except ModuleNotFoundError as exc:
         raise ConfigError(
             f"--table needs {exc.name}: install Comity with its extras `tables` and `duckdb`"
         ) from exc
-    sample = read_offered(path)
+    sample = read_offered(path, encoding)
     try:
         table = propose_table(
             sample, person, dict.fromkeys(looking_personal(name, sample.column_names), "personal")
@@ -73,7 +80,7 @@ def _propose_from_sample(name: str, path: Path, person: str) -> ProposedTable:
             f"{path}: no column can be a key or a measure. Give a sample with more rows, or write [[tables]]"
             f" for --policy"
         )
-    return table
+    return table, assumed_encoding(sample)
 
 
 def _in_toml(name: str, table: ProposedTable, approval: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -59,6 +60,13 @@ Lacks = Annotated[
     list[str] | None,
     option("NAME", "A column of the terms that you do not offer. May be repeated.", "--without"),
 ]
+Encoding = Annotated[
+    str, option("NAME", "The encoding of a CSV file that is not UTF-8. Default: cp1252.", "--encoding")
+]
+TimeZone = Annotated[
+    str,
+    option("ZONE", "The zone in which zoned times get their day. Default: this machine's.", "--time-zone"),
+]
 LetGo = Annotated[
     str, option("QUESTION", "As an officer: let the figures go that earlier answers hold back.", "--let-go")
 ]
@@ -89,6 +97,8 @@ def offer(
     column: Columns = None,
     value: Values = None,
     without: Lacks = None,
+    encoding: Encoding = "",
+    time_zone: TimeZone = "",
     least_group: Annotated[int, number(0, 1_000_000, "A larger least group than the terms have.")] = 0,
     approval: Annotated[
         str, option("CLASS", "A person of this class approves each answer.", "--approval")
@@ -119,20 +129,17 @@ def offer(
 
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
         raise ConfigError("give only one of a source, --show, --withdraw, --accept-loss and --let-go")
-    if not source and any((name, column, value, without, least_group, approval, asker, per_day)):
+    if not source and any(
+        (name, column, value, without, encoding, time_zone, least_group, approval, asker, per_day)
+    ):
         raise ConfigError("these options belong to a new offer: name its file or asset, too")
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if source:
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
-        form = OfferForm(
-            (name or Path(source).stem).lower(),
-            file,
-            asset,
-            columns,
-            _parse_value_mappings(value or []),
-            without or [],
-        )
+        values = _parse_value_mappings(value or [])
+        form = OfferForm((name or Path(source).stem).lower(), file, asset, columns, values, without or [])
+        form = replace(form, encoding=encoding, time_zone=time_zone or _local_zone())
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
@@ -143,6 +150,18 @@ def offer(
         _let_go(at, _question(client, let_go), key, credential, yes=yes)
     else:
         _list(at, client, limit)
+
+
+def _local_zone() -> str:
+    """The name of this machine's time zone; UTC if it has none."""
+    import zoneinfo
+
+    setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
+    name = (str(Path(setting).resolve()) if setting.startswith("/") else setting).rpartition("zoneinfo/")[2]
+    try:
+        return "UTC" if name == "Etc/UTC" else zoneinfo.ZoneInfo(name).key
+    except (KeyError, ValueError, OSError):
+        return "UTC"
 
 
 def _split_option(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
@@ -208,6 +227,7 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     lines += [f"  Questions about {', '.join(entry.lacks)} are declined."] * bool(entry.lacks)
     if offered.form is not None:
         lines += _option_lines(offered.form)
+    lines += [f"  {sentence}" for sentence in offered.assumptions]
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
 
@@ -215,6 +235,8 @@ def _option_lines(form: OfferForm) -> list[str]:
     options = [f"--column {word(f'{name}={own}')}" for name, own in form.columns.items()]
     for name, values in form.values.items():
         options += [f"--value {word(f'{name}:{own}={agreed}')}" for own, agreed in values.items()]
+    if form.encoding:
+        options.append(f"--encoding {word(form.encoding)}")
     if form.questions_per_day:
         options.append(f"--per-day {form.questions_per_day}")
     return [f"  Further options: {' '.join(options)}"] if options else []

@@ -28,8 +28,9 @@ WAITS = 75
 @pytest.fixture(scope="module")
 def members():
     checked = TERMS.format("checked") + f'approval = "officer"\naskers = ["{INSTITUTE}"]\n'
+    stays = '[[tables]]\nname = "stays"\nperson = "id"\nkeys = { town = "text", day = "date" }\n'
     with studies() as here:
-        yield study(here, terms(*TABLES) + checked)
+        yield study(here, terms(*TABLES) + checked + stays)
 
 
 @pytest.fixture
@@ -330,3 +331,32 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
     assert "may approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
     north.comity(*let_go, *officer(north))
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
+
+
+@pytest.mark.slow
+def test_a_site_hears_of_the_code_page_and_the_zone_and_can_name_others(members, tmp_path, monkeypatch):
+    (institute, north, _), file = members, tmp_path / "stays.csv"
+    rows = [f"{n},Łódź,2023-12-31 {23 if n < 8 else 12}:30:00+00\n" for n in range(20)]
+    file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")
+    question = "SELECT town, year(day) AS year, count(*) AS n FROM stays GROUP BY ALL ORDER BY year"
+    monkeypatch.setenv("TZ", "America/New_York")
+    assert "assumed the encoding cp1252" in north.says("offer", file, status=1)
+    offer(north, institute, "stays", file, "--column", "day=dŸa")
+    assert "assumed the encoding cp1252" in north.says("offer")
+    assert "by their day in America/New_York" in north.says("offer")
+    assert [(row["town"], row["n"]) for row in institute.comity("pool", question)["rows"]] == [("£ódŸ", 20)]
+
+    assert "no time zone 'Berlin'" in north.says("offer", file, "--time-zone", "Berlin", status=1)
+    assert "name of a text encoding" in north.says("offer", file, "--encoding", "polish", status=1)
+    options = ("--column", "day=dźa", "--encoding", "cp1250", "--time-zone", "Europe/Berlin")
+    offer(north, institute, "stays", file, *options)
+    listed = north.says("offer")
+    assert ("assumed" in listed, "Earlier answers counted days in America/New_York" in listed) == (
+        False,
+        True,
+    )
+    north.comity("offer", "--accept-loss", "stays", "--yes")
+    record = next(own for own in north.comity("offer")["offers"] if own["table"] == "stays")["entry"]["offer"]
+    eventually(lambda: record in str(institute.comity("pool", "--tables")))
+    rows = institute.comity("pool", question)["rows"]
+    assert [(row["town"], row["year"], row["n"]) for row in rows] == [("Łódź", 2023, 12), ("Łódź", 2024, 8)]

@@ -1,0 +1,87 @@
+"""The day of a time with a zone. All such times of an offer get their day in one zone, from CSV and from Parquet alike.
+
+A CSV file shows the zone of the program that wrote it, but Parquet often keeps only the instant.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+from comity.steps.tables.pandas_types import TEXTS, pa, pc
+
+_ZONED: Final = (
+    r"[T ](?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,]\d+)?)? ?"
+    r"(?:Z|UTC|(?P<sign>[+-])(?P<hours>\d\d):?(?P<minutes>\d\d)?)\s*$"
+)
+_DAY_S: Final = 86_400
+
+
+def require_zone(zone: str) -> None:
+    """Raise `ConfigError` unless the zone is empty or known."""
+    try:
+        days_of_times(pa.array([0], pa.timestamp("s", "UTC")), zone)
+    except pa.ArrowInvalid:
+        raise ConfigError(
+            f"the node's machine knows no time zone {zone!r}: add --time-zone with a name such as Europe/Berlin or UTC"
+        ) from None
+
+
+def has_zone(cells: Any) -> bool:
+    """Whether a column has a time with a zone, by its type or in a text."""
+    if cells.type in TEXTS:
+        return bool(pc.any(pc.match_substring_regex(pc.unique(cells), _ZONED)).as_py())
+    return bool(getattr(cells.type, "tz", None))
+
+
+def zone_used(columns: Sequence[str], zone: str) -> list[str]:
+    """A sentence if some columns have times with a zone."""
+    names = ", ".join(map(repr, columns))
+    if zone:
+        sentence = f"Times in {names} count by their day in {zone}. For another zone, add --time-zone ZONE."
+    else:
+        sentence = (
+            f"Times in {names} count by the day that the file shows, which in Parquet is often that of UTC."
+            " To name your zone, offer the table again with --time-zone ZONE."
+        )
+    return [sentence] if columns else []
+
+
+def other_days(earlier: str) -> str:
+    """Why the memory does not recognise a table whose earlier answers had another zone."""
+    zone = earlier or "the zone that the file shows (in Parquet often UTC)"
+    return (
+        f"Earlier answers counted days in {zone}, so some rows now have another day. A subtraction could reveal them."
+        " To keep the earlier days, offer the table again with --time-zone and that zone."
+    )
+
+
+def days_of_times(times: Any, zone: str) -> Any:
+    """The days of a column of timestamps. A time without a zone keeps its day."""
+    if not (zone and times.type.tz):
+        return times.cast(pa.date32(), safe=False)
+    # UTC needs no database of zones.
+    local = times.cast(pa.timestamp(times.type.unit, None if zone == "UTC" else zone))
+    days = local.cast(pa.date32(), safe=False)
+    # The last moment of 9999 stands for an open end, in every zone.
+    days = pc.min_element_wise(days, date.max, skip_nulls=False)
+    return pc.max_element_wise(days, date.min, skip_nulls=False)
+
+
+def days_of_texts(texts: Any, shown: Any, zone: str) -> Any:
+    """The days of texts, from the days that they show. A text without a zone keeps its day."""
+    if not zone:
+        return shown
+    parts = pc.extract_regex(texts, _ZONED)
+
+    def seconds(name: str, size: int) -> Any:
+        return pc.multiply(pc.utf8_lpad(pc.struct_field(parts, name), 1, "0").cast(pa.int64()), size)
+
+    clock = pc.add(pc.add(seconds("hour", 3_600), seconds("minute", 60)), seconds("second", 1))
+    offset = pc.add(seconds("hours", 3_600), seconds("minutes", 60))
+    offset = pc.if_else(pc.equal(pc.struct_field(parts, "sign"), "-"), pc.negate(offset), offset)
+    midnight = pc.multiply(shown.cast(pa.int32()).cast(pa.int64()), _DAY_S)
+    instants = pc.add(midnight, pc.subtract(clock, offset)).cast(pa.timestamp("s", "UTC"))
+    return pc.coalesce(days_of_times(instants, zone), shown)

@@ -1,0 +1,128 @@
+"""An offer's days and letters do not depend on the format of its file, and the site hears of each assumption."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+from msgspec.structs import replace
+
+from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import Column, Terms
+from comity.steps.pooling.fitting import fit, read_offered
+from comity.steps.pooling.offered_files import assumed_encoding
+from comity.steps.tables.arrow import pa, pq
+from pooling_sites import open_site
+
+TERMS = Terms("visits", (Column("at", "date", key=True),), 5, 500, "id")
+INSTANTS = ["2023-12-31 23:00:00+00", "2024-06-30 22:30:00.5+00", "1960-03-04 03:00:00+00"]
+
+
+def days(cells: Any, zone: str) -> list[str]:
+    fitted = fit(pa.table({"id": range(len(cells)), "at": cells}), TERMS, {}, {}, zone)
+    assert (fitted.misfits, fitted.zoned) == ({}, ["at"])
+    return fitted.table["at"].cast(pa.string()).to_pylist()
+
+
+@pytest.mark.parametrize("written_in", ["Europe/Berlin", "America/St_Johns"])
+@pytest.mark.parametrize(
+    ("zone", "expected"),
+    [
+        ("Europe/Berlin", ["2024-01-01", "2024-07-01", "1960-03-04"]),
+        ("UTC", ["2023-12-31", "2024-06-30", "1960-03-04"]),
+        ("America/New_York", ["2023-12-31", "2024-06-30", "1960-03-03"]),
+    ],
+)
+def test_both_formats_give_the_same_day(
+    tmp_path: Path, written_in: str, zone: str, expected: list[str]
+) -> None:
+    with duckdb.connect() as database:
+        database.execute(f"SET TimeZone = '{written_in}'")
+        for file in (tmp_path / "t.csv", tmp_path / "t.parquet"):
+            database.execute(f"COPY (SELECT unnest({INSTANTS})::TIMESTAMPTZ AS \"at\") TO '{file}'")
+            assert days(read_offered(file)["at"], zone) == expected
+    assert days(read_offered(file)["at"].cast(pa.timestamp("us", written_in)), zone) == expected
+
+
+def test_only_times_with_a_zone_move_and_an_open_end_stays() -> None:
+    texts = {
+        "2023-12-31T23:30Z": "2024-01-01",
+        "31.12.2023 23:30:00 UTC": "2024-01-01",
+        "2024-01-01 02:00:00,25 +0530": "2023-12-31",
+        "2023-12-31 23:30": "2023-12-31",
+        "2023-12-31": "2023-12-31",
+        "9999-12-31 23:59:59+00": "9999-12-31",
+        "0001-01-01 00:00:00+09": "0001-01-01",
+        "NA": None,
+    }
+    assert days(list(texts), "Europe/Berlin") == list(texts.values())
+
+
+def test_the_instants_of_spark_have_a_zone(tmp_path: Path) -> None:
+    notes = {
+        "org.apache.spark.sql.parquet.row.metadata": json.dumps(
+            {"fields": [{"name": "at", "type": "timestamp"}]}
+        )
+    }
+    table = pa.table({"id": range(5), "at": [datetime.fromisoformat("2023-12-31 23:00")] * 5}, metadata=notes)
+    pq.write_table(table, tmp_path / "t.parquet", use_deprecated_int96_timestamps=True)
+    with open_site(tmp_path / "memory") as site:
+        site.offer(read_offered(tmp_path / "t.parquet"), TERMS, zone="Europe/Berlin")
+        assert site.ask("count(*)", 'year("at") = 2024') == ["5"]
+
+
+def visits_by_month() -> Any:
+    """One visit is in the last hour of January in UTC, and eight are in that of February."""
+    times = [f"2024-0{month}-15 12:00:00+00" for month in (1, 2, 3)] * 20
+    times += ["2024-01-31 23:30:00+00", *["2024-02-29 23:30:00+00"] * 8]
+    return pa.table({"id": range(len(times)), "at": times})
+
+
+@pytest.mark.parametrize("name", ["visits", "renamed"])
+@pytest.mark.parametrize("first", ["", "UTC"])
+def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, first: str, name: str) -> None:
+    """In Berlin, February and March together have one visit more. An offer of Comity 0.4 has no zone."""
+    with open_site(tmp_path / "memory") as site:
+        site.offer(visits_by_month(), TERMS, zone=first)
+        assert "--time-zone" in site.table.assumptions[0]
+        assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
+        site.offer(visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
+        assert site.table.is_unrecognised
+        assert "Earlier answers counted days" in site.table.assumptions[1]
+        assert site.ask("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
+        site.offer(visits_by_month(), TERMS, zone="Europe/London")
+        assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
+
+
+def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
+    with open_site(tmp_path / "memory") as site:
+        site.offer(visits_by_month(), TERMS, zone="UTC")
+        site.memory.hold("waits", site.draft('SELECT month("at"), count(*) FROM visits GROUP BY ALL').entry)
+        site.offer(visits_by_month(), TERMS, zone="Europe/Berlin")
+        assert site.ask("count(*)", by='month("at")') == ["20", "21", "28"]
+        assert not site.memory.commit("waits")
+
+
+def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -> None:
+    text = "id;town;kg\n" + "".join(f"{n};{('Łódź', 'Kraków')[n % 2]};{60 + n},5\n" for n in range(20))
+    (file := tmp_path / "t.csv").write_text(text, "cp1250")
+    assert "encoding cp1252. If it has another one, add --encoding" in assumed_encoding(read_offered(file))[0]
+    assert "assumed the encoding cp1252" in proposed_tables([str(file)], ["id"], "")[1][0]
+    for encoding in ("cp1250", "utf-8", "utf-16"):
+        file.write_text(text, encoding)
+        table = read_offered(file, "cp1250")
+        assert (table["town"][0].as_py(), assumed_encoding(table)) == ("Łódź", [])
+        terms, guesses = proposed_tables([str(file)], ["id"], "", "cp1250")
+        assert ("Łódź" in terms, guesses) == (True, [])
+
+
+@pytest.mark.parametrize("encoding", ["", "utf-8", "ascii"])
+def test_a_letter_of_another_code_page_names_the_option(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / "t.csv").write_text("id,town\n1,Šaštín\n2,Piešťany\n", "cp1250")
+    with pytest.raises(ConfigError, match=r"line \d, column 2.*--encoding"):
+        read_offered(file, encoding)
