@@ -92,7 +92,7 @@ def write_file(
             with os.fdopen(descriptor, "wb") as file:
                 os.fchmod(descriptor, mode)
                 if owner is not None and os.geteuid() == 0:
-                    os.fchown(descriptor, owner.stat().st_uid, owner.stat().st_gid)
+                    _give_to(descriptor, owner.stat())
                 file.write(data)
                 file.flush()
                 os.fsync(descriptor)
@@ -134,3 +134,10 @@ def sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _give_to(descriptor: int, wanted: os.stat_result) -> None:
+    """Change a file's owner, if it has another. The systemd unit forbids that call, also to root."""
+    now = os.fstat(descriptor)
+    if (now.st_uid, now.st_gid) != (wanted.st_uid, wanted.st_gid):
+        os.fchown(descriptor, wanted.st_uid, wanted.st_gid)
