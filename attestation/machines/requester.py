@@ -250,6 +250,11 @@ class Requester:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
+    def notice_clock(self, now: int) -> None:
+        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        if now + ASK_PAST_S < self._started:
+            self._started = now
+
     def peek(self, intent: bytes) -> TrackedIntent | None:
         """The state of an intent if it is in memory. Intents that are under way are always in memory."""
         return self._under_way.get(intent) or self._finished.get(intent)

@@ -22,7 +22,13 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.bodies.outcome import Cause, Need
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
+from comity.protocol.limits import (
+    ASK_AGE_S_MAX,
+    ASK_BACKOFF_S_MAX,
+    ASK_BACKOFF_S_MIN,
+    ASK_PAST_S,
+    ASKS_PER_INTENT_MAX,
+)
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
@@ -103,6 +109,11 @@ class TrackedIntent:
 
     def is_old(self, now: float) -> bool:
         return now - self.intent.header.at > ASK_AGE_S_MAX
+
+    def is_from_future(self, now: float) -> bool:
+        """Whether a clock that was ahead has dated it or its last ask. No later ask could have an earlier time."""
+        last_t = self.ask.body.t if self.ask is not None else 0
+        return max(self.intent.header.at, last_t, self.after) > now + ASK_PAST_S
 
     def is_outdated(self, epoch: bytes) -> bool:
         """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""

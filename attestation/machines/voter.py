@@ -108,6 +108,11 @@ class Voter:
         """Go on with the same key, under a new certificate."""
         self._author = author
 
+    def notice_clock(self, now: int) -> None:
+        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        if now + ASK_PAST_S < self._started:
+            self._started = now
+
     def caught_up_with(self, member: str) -> None:
         """Note that this process has gone through all governance records of a member."""
         if self._members_read is not None:

@@ -140,10 +140,9 @@ def failure_of(error: errors.StepError) -> GovernanceFailure:
     if error.answer is not None:
         metadata[INTENT] = dg.MetadataValue.text(error.intent)
         metadata[VOTES] = dg.MetadataValue.json(dict(error.answer.votes))
-    retry_may_help = error.outcome == "unavailable"
-    failure = _FAILURES[type(error)](
-        description=f"Comity: {error}", metadata=metadata, allow_retries=retry_may_help
-    )
+    retry_may_help = error.outcome == "unavailable" and not error.has_appended
+    description = f"Comity: {error}. {errors.APPENDED}" if error.has_appended else f"Comity: {error}"
+    failure = _FAILURES[type(error)](description=description, metadata=metadata, allow_retries=retry_may_help)
     failure.local, failure.retryable = error.is_local, error.retryable
     return failure
 

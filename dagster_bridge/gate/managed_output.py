@@ -9,7 +9,8 @@ from typing import Any, cast
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.project_managers import replaces_whole
+from comity.dagster_bridge.dagster_facts.lake_managers import mode_of
+from comity.dagster_bridge.dagster_facts.project_managers import replaces_whole, storing_context
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.dagster_bridge.gate.governed_step import GovernedStep
@@ -72,6 +73,11 @@ class ManagedOutput(SavedOutput):
         value, handed_over = value_to_store(
             context, self._manager, self._output, self.permitted, self.held, lakes
         )
+        if lakes:
+            mode = mode_of(
+                self._manager, storing_context(context, self._output.output_name, self._output.metadata)
+            )
+            self.appends = mode.keeps_rows and not mode.merge_on
         self.given = replace(
             handed_over, hashes=table is None or table.digest or not self.held.permitted.unbound
         )

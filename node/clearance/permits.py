@@ -13,8 +13,11 @@ from comity.node.clearance.request import HeldPermit, Request, UnmetCondition, U
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.assets import governance_in, named_here
+from comity.node.facts.exports import kind_in
 from comity.node.facts.lists import lists_named, require_lists
 from comity.node.facts.permit_use import is_spoken_against
+from comity.node.facts.unconfirmed_restore import restore_refusal
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.execution import Actuation, Ask, Start, Vote
 
@@ -91,6 +94,24 @@ def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield UnmetCondition(
                 TermForm("voted_twice", message=text), core, hint="ask again: the others' votes may suffice"
             )
+
+
+def nothing_leaves_by_restored_rules(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """No export or external effect begins under the rules of a coalition of one, while a restore is unconfirmed."""
+    if request.core.restored.unconfirmed() is None:
+        return
+    groups = ((core, group) for core, intent, _ in request.permits for group in intent.body.classes)
+    leaving = {
+        group.asset
+        for core, group in groups
+        if group.external_effect or kind_in(governance_in(core), group.asset)
+    }
+    for core, intent, _ in (held for held in request.permits if held.core.is_alone):
+        for asset in sorted(leaving.intersection(group.asset for group in intent.body.classes)):
+            doubt = (
+                f"{core.name} may have changed its rules for {named_here(core, asset)} since, which leaves"
+            )
+            yield UnmetCondition.of(restore_refusal(core, f"{doubt} the organization"), asset)
 
 
 def named_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:

@@ -84,6 +84,9 @@ TABLE: Final = (
     }),
     Row(permits.nothing_is_adverse, Remedy.NEW_DECISION, _NO_PERMIT),
     Row(permits.quorum_stands, Remedy.NEW_DECISION, _BEGUN),
+    Row(permits.nothing_leaves_by_restored_rules, Remedy.OPERATOR, {
+        **_because("Only a start lets an export be written.", *_all_but("start")), **_NO_PERMIT,
+    }),
     Row(permits.named_lists_are_current, Remedy.OPERATOR, {
         **_because("It gives no list, and no rows that a list filters.", *_all_but("values", "extract")), **_NO_PERMIT,
     }),

@@ -115,16 +115,13 @@ def applied_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]
 
 
 def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
-    """No version is from before an unconfirmed restore, in a coalition in which no partner keeps the lost records."""
-    restore = request.core.restored.unconfirmed()
-    if restore is None:
+    """No restore waits for a confirmation, or partners have kept the rules of all coalitions that govern a version."""
+    if request.core.restored.unconfirmed() is None:
         return
     for core, version in request.records:
-        if core.is_alone and not restore.predates(version.record):
+        if core.is_alone:
             doubt = f"{core.name} may have changed its rules since, or invalidated this version"
-            yield UnmetCondition.of(
-                restore_refusal(core, doubt, "materialize the asset again"), version.body.asset
-            )
+            yield UnmetCondition.of(restore_refusal(core, doubt), version.body.asset)
 
 
 def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:

@@ -8,10 +8,8 @@ from typing import Final
 import msgspec
 
 from comity.node.client.problems import Problem
+from comity.node.client.retries import declared_retry
 from comity.protocol.errors import ComityError
-
-_PASSING: Final = ("permit_expired", "permit_used", "restore_unconfirmed", "slot_taken", "voted_twice")
-"""Codes of denials that a later attempt, with its new permit, need not meet."""
 
 
 class NodeError(ComityError):
@@ -30,7 +28,8 @@ class NodeError(ComityError):
         self.code = code or self.default_code
         self.message = message
         self.hint = hint
-        self.retryable |= self.code in _PASSING
+        if (declared := declared_retry(self.code, "node")) is not None:
+            self.retryable = declared
 
 
 class NodeUnreachableError(NodeError):

@@ -238,6 +238,8 @@ class CoalitionCore(BaseCore):
 
     def drain(self) -> list[Outgoing]:
         """Publish what the node owes, unless it signs nothing. Then empty the outbox, and return its messages."""
+        self.voter.notice_clock(self.clock.now())
+        self.requester.notice_clock(self.clock.now())
         if self._has_new_certificate:
             self.follow_certificate()
         if not self.is_set_back:

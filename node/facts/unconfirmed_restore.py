@@ -20,11 +20,12 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.toml_values import date_of
 
 
-def restore_refusal(core: CoalitionCore, doubt: str, renewal: str) -> Refused:
-    """The refusal of a request that waits. `renewal` is the way to go on without a confirmation."""
+def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Refused:
+    """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
     backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
     message = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
-    hint = f"{renewal}, or have the operator confirm the restore: {core.restored.command}"
+    first = f"{renewal}, or" if renewal else "repeat the lost changes, and"
+    hint = f"{first} have the operator confirm the restore: {core.restored.command}"
     return Refused("restore_unconfirmed", message, 409, hint)
 
 

@@ -40,6 +40,7 @@ class CausePage:
 
     Attributes:
         effect: how a cause changes the outcome; empty in other families.
+        retryable: whether the same step or request, unchanged, may pass later. None if the code stops neither.
         sentence: what happened, with parameters in braces, as a part of a sentence: "because ...", "needs ...".
         meaning: what happened and why.
         who: who can fix it.
@@ -53,6 +54,7 @@ class CausePage:
     code: str
     family: Family
     effect: Literal["", "refuses", "defers", "explains"] = ""
+    retryable: bool | None = None
     sentence: str = ""
     meaning: str
     who: str = "nobody, for this intent or record"

@@ -24,13 +24,26 @@ from comity.node.core.peers import PeerConnection
 from comity.node.home.home import Home
 from comity.node.messages.escaping import word
 from comity.node.views import node_state
+from comity.protocol.limits import ASK_PAST_S
+from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NodeStatus
 
 ENDINGS_NAMED_MAX: Final = 10
 """Endings that are a problem of their own. The others are only counted."""
-CHECKS: Final = (*ENDING_CHECKS, "quorum", "node", "engine", "peer", "log", "coalition", "restore", "disk")
+CHECKS: Final = (
+    *ENDING_CHECKS,
+    "quorum",
+    "node",
+    "engine",
+    "peer",
+    "log",
+    "coalition",
+    "clock",
+    "restore",
+    "disk",
+)
 _STATUS: Final = "comity node status"
 
 
@@ -103,6 +116,9 @@ def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:
 
 
 def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
+    if (begins := core.holdings.epoch.body.started) > core.clock.now() + ASK_PAST_S:
+        text = f"the rules in force begin on {date_of(begins)}, and nothing is decided before. A clock is or was wrong"
+        yield _problem("clock", text, "date -u", is_wrong=True)
     if core.restored.unconfirmed() is not None:
         yield _problem(
             "restore",

@@ -78,6 +78,8 @@ class Course:
     """How long the step waits for the writer of a sealed input."""
     compared_ahead: set[str] = field(default_factory=set[str])
     """The outputs that the step has given to `compare` before it hands them over."""
+    has_appended: bool = False
+    """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
     done: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The outputs that are recorded, by whole id and partition."""
     project: Path | None = None

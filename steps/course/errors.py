@@ -15,6 +15,7 @@ from comity.node.client import (
     StepAnswer,
     TermForm,
 )
+from comity.node.client.retries import declared_retry
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import FileError
@@ -22,15 +23,10 @@ from comity.steps.tables.formats import UnwritableError
 
 DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
-_TEMPORARY_CAUSES: Final = (
-    "context_drifted",
-    "epoch_unknown",
-    "intent_expired",
-    "permit_expired",
-    "restore_unconfirmed",
-    "writer_offline",
+APPENDED: Final = (
+    "The rows may be in the table already, and a retry would append them again. Look at it first."
 )
-"""Causes of refusals that may be gone at a later attempt."""
+"""The note on an error that is not retryable for this reason."""
 _OUTAGES: Final = (
     errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
     errno.ETIMEDOUT,
@@ -77,10 +73,23 @@ class StepError(ComityError):
 
     @property
     def retryable(self) -> bool:  # type: ignore[override]
-        """Whether the same step may pass later, as after an approval, or an outage of the node or a database."""
-        if self.node_error is not None:
-            return self.node_error.retryable or any(map(_is_temporary, self.causes))
-        return self.outcome != "refuse" or any(map(_is_temporary, self.causes))
+        """Whether the same step may pass later, as after an approval or an outage, and has appended no rows."""
+        if self.has_appended:
+            return False
+        if self.node_error is not None and self.node_error.retryable:
+            return True
+        if self.node_error is None and self.outcome != "refuse":
+            return True
+        # A denial by the node comes first, and the decision's causes explain it.
+        causes = self.causes[1:] if self.node_error is not None else self.causes
+        declared = set(map(_declared_retry, causes))
+        return True in declared and False not in declared
+
+    @property
+    def has_appended(self) -> bool:
+        """Whether a store that keeps its older rows has got the step's rows before the error."""
+        errors = (self, self.__cause__)
+        return any(APPENDED in getattr(error, "__notes__", ()) for error in errors)
 
     @property
     def codes(self) -> list[str]:
@@ -101,7 +110,7 @@ class StepError(ComityError):
 class StepRefused(StepError):
     """The step is not permitted. Asking again at once changes nothing.
 
-    `retryable` is true if the cause is temporary: a restore is not confirmed yet, or code, an input or an output was
+    `retryable` is true if all causes are temporary: a restore is not confirmed yet, or code, an input or an output was
     replaced during the step. It is also true if a store is down, full or locked. The outcome is then `unavailable`.
     """
 
@@ -134,11 +143,14 @@ class NodeUnavailable(StepError):
     """The node gave no answer. That says nothing about the step, so a retry may help."""
 
 
-def _is_temporary(cause: TermForm) -> bool:
+def _declared_retry(cause: TermForm) -> bool | None:
+    if cause.rule:
+        # The author of a policy may give a rule any reason.
+        return None
     if cause.code == "lineage_of_another":
         # The store has another generation: the input was replaced, or its copy has not arrived yet.
         return "found" in cause.parameters
-    return cause.code in _TEMPORARY_CAUSES
+    return declared_retry(cause.code, "bridge", "cause", "node")
 
 
 def _is_outage(error: BaseException | None) -> bool:

@@ -3,16 +3,31 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from comity.protocol.errors import ComityError
+from comity.steps.course.errors import APPENDED
 from comity.steps.course.output import KeptOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion, with_older_rows
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
+    from comity.steps.course.course import Course
+
+
+@contextmanager
+def noting_append(course: Course) -> Generator[None]:
+    """Note on an error that the step has appended rows, so that nobody retries it."""
+    try:
+        yield
+    except ComityError as exc:
+        if course.has_appended and APPENDED not in getattr(exc, "__notes__", ()):
+            exc.add_note(APPENDED)
+        raise
 
 
 class SavedOutput(KeptOutput):
@@ -22,11 +37,13 @@ class SavedOutput(KeptOutput):
         held: the output under its permit. `apply` sets it.
         given: describes the value that the store has got; None if the step has stored its data by itself.
         subjects: the subjects in each partition of that value.
+        appends: whether the store is told to add the value to its older rows.
     """
 
     held: OutputUnderPermit
     given: ValueSummary | None = None
     subjects: Mapping[str, Subjects] = {}
+    appends = False
 
     @abstractmethod
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
@@ -35,6 +52,15 @@ class SavedOutput(KeptOutput):
     def may_add(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
         return True
+
+    def check(self) -> None:
+        self.course.has_appended |= self.appends
+        with noting_append(self.course):
+            super().check()
+
+    def record(self) -> None:
+        with noting_append(self.course):
+            super().record()
 
     def stored(self) -> dict[str, MeasuredVersion]:
         self.restricted = self.given.restricted if self.given is not None else None

@@ -123,9 +123,9 @@ class Unstaged(Place):
             self._table = table if is_batch_frame(table) else in_kind(own_copy(table), kind_of(table))
 
     def commit(self, course: Course) -> NewVersion | None:
-        del course
-        output = self._output
+        output, asset = self._output, self.asset
         self._save((output and output.given) or ValueSummary())
+        course.has_appended |= asset.save is not None and asset.write_mode == "append" and not asset.merge_on
         if output is None:
             return None
         output.check()

@@ -31,6 +31,7 @@ from comity.steps.course.errors import (
     unusable,
 )
 from comity.steps.course.exports import observe
+from comity.steps.course.saved_output import noting_append
 from comity.steps.course.versions import NewVersion
 from comity.steps.course.withheld_messages import withheld_sentences
 from comity.steps.evidence.caller import measure_running, with_source
@@ -454,7 +455,8 @@ def _governed(
             course.exports.warn_of_own_writes(output, scan)
             course.exports.warn_if_sent(output, scan)
         yield block
-        block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        with noting_append(course):
+            block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except StepError as exc:
         course.say_failed(exc.codes)
         course.exports.note_stop(exc.causes)

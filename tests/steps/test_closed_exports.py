@@ -485,6 +485,20 @@ def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
 
 
 @pytest.mark.slow
+def test_no_export_begins_until_a_restore_is_confirmed():
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], closed({"wards": keeping("ward"), "**": "internal"}), PERSONAL_RULE)
+        restore(here, north, backup(north))
+        write(north, "people", PEOPLE)
+        with pytest.raises(comity.StepRefused, match="confirm the restore") as raised:
+            make(north, "wards", "people")
+        assert raised.value.retryable
+        north.comity("node", "restore", "--confirm")
+        assert list(make(north, "wards", "people")) == ["ward"]
+
+
+@pytest.mark.slow
 def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
     with running_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
         assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]

@@ -60,6 +60,7 @@ def plain_page(page: CausePage) -> dict[str, Any]:
     return {
         "family": page.family,
         "effect": page.effect,
+        "retryable": page.retryable,
         "meaning": page.meaning,
         "who": page.who,
         "how": page.how,
@@ -88,6 +89,8 @@ def _say_page(out: Console, page: CausePage) -> None:
         out.print(f"    e.g. {line}" if not line.startswith(" ") else f"         {line}")
     out.print(f"  Who can fix it: {page.who}.")
     out.print(f"  {page.how}")
+    if page.retryable is not None:
+        out.print("  A retry may help." if page.retryable else "  A retry alone does not help.")
     for line in page.commands:
         out.print(f"    {line}")
     if page.related:

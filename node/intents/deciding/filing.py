@@ -85,6 +85,7 @@ def file_step(
             core.store.save_intent(replace(row, state=replace(state, together_with=linked).encoded()))
         _let_begin(core, known, form.run)
         _renew_evidence(core, known, form.context)
+        _ask_after_wrong_clock(core, known)
         return known
     origins = form.crossed.items() if isinstance(form, Share) else ()
     crossed = {origin.hex(): list(slots) for origin, slots in origins}
@@ -110,6 +111,13 @@ def file_step(
         core.file(drafted.intent, drafted.offered, together=form.together, **waits)
         _let_begin(core, drafted.intent.id, form.run)
     return drafted.intent.id
+
+
+def _ask_after_wrong_clock(core: CoalitionCore, intent: bytes) -> None:
+    """Ask at once if a member gave no vote because of a clock. Somebody may have set that since."""
+    tracked = core.requester.tracked(intent)
+    if tracked is not None and tracked.is_waiting() and "clock" in tracked.declined.values():
+        core.ask_again(intent)
 
 
 def _lacks_vouchers(core: CoalitionCore, drafted: Draft) -> bool:
@@ -138,6 +146,8 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
             continue
         tracked = core.requester.tracked(row.intent)
         if tracked is None or tracked.standing == "withdrawn":
+            continue
+        if tracked.is_from_future(core.clock.now()):
             continue
         if is_same_step:
             return row.intent
@@ -202,6 +212,7 @@ def _begun_before(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes 
         if (
             tracked is None
             or tracked.standing_permit is None
+            or tracked.is_from_future(core.clock.now())
             or _work_identity(tracked.intent.body) != wanted
         ):
             continue

@@ -177,14 +177,21 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
 
     Their slot is taken, their inputs have newer versions, or the authority under which they were asked for has ended.
     If the work is still wanted, it is asked for anew, for the next generation and with the newest inputs. Until the old
-    intent is withdrawn, people at all members are asked to approve it.
+    intent is withdrawn, people at all members are asked to approve it. An intent that a wrong clock has dated is always
+    withdrawn.
     """
     waited_for = {step.intent for held in held_runs(core) for step in held.steps}
     before = core.clock.now() - WAITED_FOR_S
     withdrawn: list[bytes] = []
     for tracked in () if core.is_set_back else core.requester.under_way():
         intent = tracked.intent
-        if tracked.standing not in UNDECIDED or intent.header.at > before:
+        if tracked.standing not in UNDECIDED:
+            continue
+        if tracked.is_from_future(core.clock.now()):
+            withdraw(core, intent.id)
+            withdrawn.append(intent.id)
+            continue
+        if intent.header.at > before:
             continue
         if together(core, intent.id)[0][1].hex() in waited_for:
             continue

@@ -121,7 +121,7 @@ def _explained(code: str) -> Iterator[str]:
     yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
     if shown := example_of(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
         yield _block("text", shown)
-    yield _filled(f"**Fixed by:** {page.who}. {page.how}")
+    yield _filled(f"**Fixed by:** {page.who}. {page.how}" + (" A retry may help." if page.retryable else ""))
     if page.commands:
         yield _block("sh", page.commands)
     if page.related:

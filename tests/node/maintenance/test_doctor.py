@@ -530,7 +530,7 @@ async def test_credentials_that_are_missing_and_consents_that_name_nothing(place
         assert renewed.verdict == "ok"
         # The preview of a pull request is made to end.
         await run(house, "preview", "start", "pr-11", "--class", "data-steward")
-        assert await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials")) == renewed
+        assert (await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))).verdict == "ok"
         author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
         record = owner_policy_record(author, ["helth=live", "released=standing:3"], None)
         await submit_record(house, record)

@@ -19,6 +19,8 @@ import pandas as pd
 import pytest
 
 import comity
+from comity.node.client import NotPermittedError, TermForm
+from comity.node.messages.catalogue import pages
 from houses import DEADLINE_S
 from lineage_events import checked, names
 from scripted import NAMES, copy, files, make, patients
@@ -98,6 +100,51 @@ def test_a_step_that_another_run_overtakes_is_retryable(replaced, kind):
     assert caught(
         getattr(comity, kind), inside, work, inputs=["own/source"], outputs=["own/target"]
     ).retryable
+
+
+@pytest.mark.parametrize("mode", ["append", "overwrite"])
+def test_an_error_after_an_append_is_not_retryable(mode):
+    name, rows = f"own/saved_by_{mode}", []
+
+    def work(step):
+        step.write(name, patients())
+        make(name)
+
+    asset = comity.Asset(name, save=rows.append, load=lambda: rows[-1], write_mode=mode)
+    error = caught(comity.WriteRefused, inside, work, inputs=[], outputs=[asset])
+    assert (len(rows), error.codes, error.retryable) == (1, ["slot_taken"], mode == "overwrite")
+
+
+def test_runs_that_begin_the_same_step_together_may_be_retried():
+    def attempt(run):
+        try:
+            inside(
+                lambda step: step.write("own/together", patients()),
+                inputs=[],
+                outputs=["own/together"],
+                run=run,
+            )
+        except comity.StepError as error:
+            return error.retryable
+        return True
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(attempt, "abcd"))
+
+
+@pytest.mark.quick
+def test_each_cause_that_stops_a_step_declares_whether_a_retry_helps():
+    stopping = [
+        page for listed in pages().values() for page in listed if page.family in ("cause", "node", "bridge")
+    ]
+    assert {page.effect for page in stopping if page.retryable is None} == {"explains", "restricts"}
+    assert NotPermittedError("", code="permit_of_another_run").retryable
+    for codes, is_retryable in (
+        (["intent_expired"], True),
+        (["intent_expired", "credential_revoked"], False),
+        (["owner_silent"], False),
+    ):
+        assert comity.StepRefused("", list(map(TermForm, codes))).retryable == is_retryable
 
 
 @pytest.mark.quick

@@ -1,0 +1,23 @@
+"""Says whether a retry can help against a cause. Each cause declares that in `node/messages/causes.json`."""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from pathlib import Path
+
+
+@cache
+def _declared() -> dict[tuple[str, str], bool | None]:
+    """By family and code. The file is read only when an error is asked about."""
+    pages = json.loads((Path(__file__).parent.parent / "messages" / "causes.json").read_bytes())
+    # Among the causes of a refusal, one that only defers says nothing about a retry.
+    return {
+        (page["family"], page["code"]): None if page.get("effect") == "defers" else page.get("retryable")
+        for page in pages
+    }
+
+
+def declared_retry(code: str, *families: str) -> bool | None:
+    """The declaration of the first of these families that has the code; None if it neither refuses nor stops."""
+    return next((_declared()[family, code] for family in families if (family, code) in _declared()), None)
