@@ -1,6 +1,7 @@
 """The values that the files of Delta and Iceberg keep: the check of a step, and `comity node prune --snapshots`."""
 
 import os
+import re
 import shutil
 from functools import partial
 
@@ -13,6 +14,7 @@ from pyiceberg.table import StaticTable
 
 import comity
 from comity.node.cli.terminal.options import CommonOptions
+from comity.steps.lakes.delta import Delta
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.writing import LakeOutput
@@ -348,3 +350,16 @@ def test_wrong_names_are_explained(node, table_in):
     assert ".pyiceberg.yaml" in node.says(*words(stored), "--catalog", "other", status=2)
     assert "no policy permits it" in node.says(*words(stored), "--asset", "unknown", status=2)
     assert "needs --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
+
+
+def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):
+    rows = pa.table({"valid_to": pa.array([253_402_214_400_000_000], pa.timestamp("us", "UTC"))})
+    deltalake.write_deltalake(tmp_path, rows)
+    (file,) = tmp_path.glob("*.parquet")
+    pq.write_table(rows, file, use_deprecated_int96_timestamps=True, store_schema=False)
+    (log := tmp_path / f"_delta_log/{0:020}.json").write_text(
+        re.sub(r'"size":\d+', f'"size":{file.stat().st_size}', log.read_text())
+    )
+    lake = Delta(deltalake.DeltaTable(tmp_path), None, {})
+    assert lake.table().equals(rows)
+    assert next(iter(lake.seen_with_deleted_rows().parts(["valid_to"]))).equals(rows)
