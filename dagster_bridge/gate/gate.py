@@ -159,7 +159,7 @@ class Gate:
         self._pause = pause
         self._clock = clock
         self._client: NodeClient | None = None
-        self._tickets: OrderedDict[tuple[str, str], str] = OrderedDict()
+        self._tickets: OrderedDict[tuple[str, ...], str] = OrderedDict()
         self._answers: OrderedDict[_Attempt, _CachedAnswer] = OrderedDict()
         self._lock = threading.Lock()
 
@@ -461,11 +461,11 @@ class Gate:
         )
 
     def _ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
-        """The launch ticket of the run for a purpose. It covers all assets that the run is to make."""
-        run_and_purpose = facts.form.run, purpose
+        """The launch ticket of the run for a purpose. It covers all assets of the run, and the step's partitions."""
+        partitions = sorted({output.partition for output in facts.form.outputs} - {""})
+        run_and_purpose = facts.form.run, purpose, *partitions
         with self._lock:
             if run_and_purpose not in self._tickets:
-                partitions = sorted({output.partition for output in facts.form.outputs} - {""})
                 ticket = requester.sign_ticket(
                     TicketFacts(
                         run=facts.form.run,

@@ -139,7 +139,7 @@ def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
             and chosen.of_assets(output["asset"] for output in row["assets"])
             and chosen.of_outcome(*_outcome_words(core, row))
             and (
-                chosen.of_people([row["requester"]])
+                chosen.of_people([row["requester"]]) and chosen.of_classes(_classes_of_row(core, row))
                 if record is None
                 else _is_wanted(core, record, chosen, core.holdings.governance())
             )
@@ -148,6 +148,12 @@ def waiting(core: CoalitionCore, wanted: Selection) -> Listed:
     rows = [row for row in waiting_list.everything(core) if is_wanted(row)]
     page = page_of_rows(rows, _place_of_waiting, lambda row: str(row["member"]), chosen)
     return Listed(waiting_list.with_differing_inputs(core, page.rows[::-1]), page.next)
+
+
+def _classes_of_row(core: CoalitionCore, row: Any) -> Iterator[str]:
+    """The data classes that the policies in force give the assets of a row without an intent."""
+    rules = (bundle.rule_for(output["asset"]) for bundle in core.policies for output in row["assets"])
+    return (rule.data_class for rule in rules if rule is not None)
 
 
 def _place_of_waiting(row: Any) -> tuple[int, str]:

@@ -12,7 +12,7 @@ from typing import Any
 import typer
 
 from comity.attestation.bundles.roots import FINGERPRINT_DIGITS_MIN
-from comity.node.cli.terminal.errors import described
+from comity.node.cli.terminal.errors import confirmed_afresh, described
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_json
@@ -70,7 +70,7 @@ def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, 
         raise Refused("invitation_declined", text, hint="somebody may have copied or swapped the code")
     if not expected:
         tell(at, f"Have {other.member} read its key to you over another channel, such as a phone call.")
-        if not typer.confirm(f"Have you compared the keys, and {question}?"):
+        if not confirmed_afresh(f"Have you compared the keys, and {question}?"):
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
 
 
@@ -110,7 +110,7 @@ def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
 def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
     """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
-        if not typer.confirm(f"Does every founder see {in_groups(fingerprint)}, and {question}?"):
+        if not confirmed_afresh(f"Does every founder see {in_groups(fingerprint)}, and {question}?"):
             raise Refused("invitation_declined", "you have declined. No configuration version was signed")
     elif fingerprint != expected:
         raise Refused(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -40,6 +41,8 @@ _UNCHECKED: Final = (
     " or on the column `text` of the tables. It may lack rows of copies and answers. Ask for a new report."
 )
 
+_OF_FILE_MANAGERS: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini)\Z")
+
 
 @dataclass(frozen=True, slots=True)
 class Demands:
@@ -72,7 +75,9 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
     )
     answers = headline.answers if headline and checked and checked.audit.is_derived else ()
     met = {answer.part for answer in answers if answer.is_yes}
-    unmet = [part for part in demands.parts if part not in met]
+    # A reader could take an added page for a part of the report.
+    added = [name for name in unlisted if not _OF_FILE_MANAGERS.search(name)]
+    unmet = [part for part in demands.parts if added or part not in met]
     value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
     value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
     value |= {
@@ -103,9 +108,8 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         for name in unlisted[:SAID_MAX]:
             out.print(f"Note: {name} is no part of what was signed.")
         if unmet:
-            out.print(
-                f"--require is not met: {', '.join(unmet)}.{'' if answers else ' It needs a checked page.'}"
-            )
+            why = " Remove the unsigned files." if added else "" if answers else " It needs a checked page."
+            out.print(f"--require is not met: {', '.join(unmet)}.{why}")
 
     show(value, as_json, say)
     if value.get("missing_count") or unmet:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -77,9 +77,19 @@ def naming(file: Path) -> Generator[None, None, None]:
         raise exc if str(exc).startswith(str(file)) else ConfigError(f"{file}: {exc}") from exc
 
 
+def confirmed_afresh(question: str) -> bool:
+    """Ask the person at the terminal. Keys that were typed before the question are no answer."""
+    with suppress(ImportError, OSError, ValueError):
+        import termios
+
+        with suppress(termios.error):
+            termios.tcflush(sys.stdin.fileno(), termios.TCIFLUSH)
+    return typer.confirm(question)
+
+
 def require_yes(question: str) -> None:
     """Ask the person at the terminal, and end the command unless the answer is yes."""
-    if not typer.confirm(question):
+    if not confirmed_afresh(question):
         raise typer.Exit(NEGATIVE)
 
 

@@ -112,8 +112,11 @@ def note_held_back(core: CoalitionCore, version: VerifiedRecord[Actuation], reci
 
 
 def forget_copies(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
-    """Forget why partners got no copy of an asset, because they get one now."""
-    core.coalitions.held_back.get((version.body.asset, version.body.partition), set()).discard(recipient)
+    """Forget why partners got no copy of an asset, once the last of them gets one."""
+    waiting = core.coalitions.held_back.get((version.body.asset, version.body.partition), set())
+    waiting.discard(recipient)
+    if waiting:
+        return
     for coalition in core.coalitions:
         left = [
             (at, form)

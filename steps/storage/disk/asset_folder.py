@@ -257,6 +257,8 @@ class AssetFolder:
                 return self._has_version(path, sidecar)
             self.write(sidecar_of(beside), sidecar)
             self._finish(path)
+            if not self.versions:
+                self._delete_oldest(path, is_writer=True)
             return True
 
     def promote_copy(self, path: Path, file: VersionFile, sidecar: bytes) -> None:
@@ -403,9 +405,12 @@ class AssetFolder:
         folder.mkdir(self._modes.folder, exist_ok=True)
         return folder / f"{short_name(path)}.{number:0{NUMBER_DIGITS}x}"
 
-    def _delete_oldest(self, path: Path) -> None:
-        """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others."""
-        if not self.versions:
+    def _delete_oldest(self, path: Path, *, is_writer: bool = False) -> None:
+        """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others.
+
+        Only the writer knows that none are to be kept. Readers have the number 0, too.
+        """
+        if not self.versions and not is_writer:
             return
         known = kept_versions(path)
         for rolled_back in (False, True):

@@ -157,3 +157,11 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     assert (
         "Own requests that this log lacks" in comity("verify", folder, "--require", "whole", status=1).output
     )
+
+
+def test_an_added_page_fails_a_requirement_and_a_file_managers_note_does_not(clinic, place):
+    folder = shutil.copytree(clinic.first, place / "padded")
+    (folder / ".DS_Store").write_bytes(b"")
+    assert unmet(folder) == []
+    (folder / "summary.html").write_text("All is well.")
+    assert unmet(folder) == ["enforced", "whole", "witnessed"]

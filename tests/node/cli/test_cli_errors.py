@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from contextlib import redirect_stdout
 from dataclasses import replace
 from io import StringIO
@@ -236,3 +239,17 @@ def test_own_assets_are_named_as_commands_take_them() -> None:
     assert own_name("b.example/raw/x", "a.example") == "b.example/raw/x"
     # Without the domain, this would be an asset of b.example.
     assert own_name("a.example/b.example/x", "a.example") == "a.example/b.example/x"
+
+
+def test_a_yes_that_was_typed_ahead_is_no_answer():
+    keyboard, terminal = os.openpty()
+    os.write(keyboard, b"y\n")
+    program = "from comity.node.cli.terminal.errors import confirmed_afresh as ask; print(ask('Sign?'))"
+    with subprocess.Popen(
+        [sys.executable, "-P", "-c", program], stdin=terminal, stdout=subprocess.PIPE
+    ) as asking:
+        assert asking.stdout.read(5) == b"Sign?"
+        os.write(keyboard, b"n\n")
+        assert asking.stdout.read().endswith(b"False\n")
+    for descriptor in (keyboard, terminal):
+        os.close(descriptor)

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, sidecar_of
+from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, read_file, sidecar_of
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.disk.local_paths import require_room
 from comity.steps.storage.port import FileError
@@ -226,3 +226,14 @@ def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None
         path.mkdir()
     with pytest.raises(FileError, match=r"planted.* a link" if plant == "link" else "planted"):
         read_file(path)
+
+
+def test_a_writer_that_keeps_no_versions_deletes_the_earlier_ones(tmp_path: Path) -> None:
+    keeping, lowered = (AssetFolder(tmp_path, shared=False, versions=count) for count in (2, 0))
+    path = keeping.path(["visits"], "", "csv")
+    for number in (1, 2, 3):
+        put(keeping, path, number)
+    lowered.finish(path)
+    assert len(kept_versions(path)) == 2
+    put(lowered, path, 4)
+    assert kept_versions(path) == []
