@@ -23,7 +23,7 @@ def control_program() -> str | None:
 
 
 @contextmanager
-def postgresql(zone: str) -> Generator[str]:
+def postgresql(zone: str, settings: str = "") -> Generator[str]:
     """A server in a time zone. Gives the URL of its database."""
     control = control_program()
     if control is None:
@@ -49,7 +49,7 @@ def postgresql(zone: str) -> Generator[str]:
             )
 
         ask("init", "-o", "--username=comity --auth=trust --no-sync --encoding=UTF8")
-        options = f"-k {folder} -c listen_addresses= -c fsync=off -c timezone={zone}"
+        options = f"-k {folder} -c listen_addresses= -c fsync=off -c timezone={zone} {settings}"
         ask("start", "--wait", "--log", f"{folder}/log", "-o", options)
         try:
             yield f"postgresql+psycopg2://comity@/postgres?host={folder}"

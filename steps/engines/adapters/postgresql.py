@@ -10,6 +10,8 @@ import io
 import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime
+from functools import cache
 from typing import Any, Final
 
 from comity.node.client.forms import DatasetForm
@@ -25,7 +27,7 @@ from comity.steps.engines.port import (
 )
 from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 _NAME_BYTES_MAX: Final = 63
 """The server cuts longer names, so that two of them may mean one table."""
@@ -125,15 +127,67 @@ union all select format('%s inherits from it', inhrelid::regclass)
 """
 """Triggers and rules count if they run on `INSERT` or `DELETE`. Before version 15, inherited triggers are internal."""
 _WITHOUT_IDENTITY: Final = """
-select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' and pg_has_role(relowner, 'USAGE')
-from pg_class c
-where c.oid in (select {table}::regclass union select relid from pg_partition_tree({table}::regclass))
-  and relkind = 'r' and relreplident <> 'f' and pg_get_replica_identity_index(c.oid) is null and exists (
-    select from pg_publication, pg_get_publication_tables(pubname) published
-    where (pubdelete or pubupdate) and published.relid in (select c.oid union select pg_partition_ancestors(c.oid))
-  )
+with recursive own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass)),
+above as (select oid from own union select pg_partition_ancestors({table}::regclass)),
+published as (
+  select p.oid as publication, relid from pg_publication p, pg_get_publication_tables(pubname)
+  where (pubdelete or pubupdate) and relid in (table above)
+), sent as (
+  select publication, relid as sender, relid from published
+  union select publication, published.relid, tree.relid from published, pg_partition_tree(relid) tree where isleaf
+), keyless as (
+  select c.* from (select relid from sent intersect table above) concerned join pg_class c on c.oid = relid
+  where relreplident <> 'f' and pg_get_replica_identity_index(relid) is null
+), inside as (
+  select attrelid, attname, atttypid as oid from pg_attribute where attrelid in (select oid from keyless) and attnum > 0
+  union select attrelid, attname, unnest(array[typbasetype, case when typlen = -1 then typelem end]
+    || array(select atttypid from pg_attribute where attrelid = typrelid)) from inside join pg_type using (oid)
+)
+select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' and pg_has_role(relowner, 'USAGE'), (
+  select format('subscribers cannot compare the values of its column %I', attname)
+    from inside join pg_type t using (oid)
+    where attrelid = c.oid and typtype = 'b' and not (typlen = -1 and typelem <> 0) and not exists (
+      select from pg_opclass join pg_am on pg_am.oid = opcmethod where opcdefault and amname in ('btree', 'hash')
+      and (opcintype = t.oid or opcintype in (
+        select casttarget from pg_cast where castsource = t.oid and castmethod = 'b' and castcontext = 'i'
+      ))
+    )
+  union all select format('its column %I is generated', attname) from pg_attribute
+    where attrelid = c.oid and attgenerated <> '' and not attisdropped
+  union all select 'the publication lists its columns' from sent join pg_publication_rel r
+    on (prpubid, prrelid) = (publication, sender) where relid = c.oid and to_jsonb(r) ->> 'prattrs' is not null
+  union all select format('its partition %s has another replica identity', relid) from pg_partition_tree(c.oid)
+    join pg_class leaf on leaf.oid = relid
+    where isleaf and leaf.relreplident <> 'f' and relid not in (select oid from keyless)
+  limit 1
+) from keyless c order by 1
 """
-"""The published partitions of a table that lack a replica identity, and whether Comity may give them one."""
+"""The published tables and partitions that lack a replica identity.
+
+Each comes with whether Comity may give it one, and with the reason why `FULL` could stop a subscriber or the write.
+A publication may send the rows of partitions under the name and the identity of their parent.
+"""
+_ENDS: Final = {
+    "date": (date.min, date.max),
+    "timestamp": (datetime.min, datetime.max),  # noqa: DTZ901  # the type has no zone
+    "timestamptz": (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),
+}
+"""The values that psycopg 2 gives for `-infinity` and `infinity`."""
+
+
+@cache
+def _loader_with_infinity(type_name: str, finite: Any) -> Any:
+    """A loader of psycopg 3, whose own refuses infinite dates and times."""
+    ends = dict(zip((b"-infinity", b"infinity"), _ENDS[type_name], strict=True))
+
+    def prepare(loader: Any, oid: int, context: Any = None) -> None:
+        loader.finite = finite(oid, context)
+
+    def load(loader: Any, data: Any) -> Any:
+        return ends.get(bytes(data)) or loader.finite.load(data)
+
+    base = importlib.import_module("psycopg.adapt").Loader
+    return type("WithInfinity", (base,), {"__init__": prepare, "load": load})
 
 
 class PostgreSQL(Engine):
@@ -175,6 +229,9 @@ class PostgreSQL(Engine):
         else:
             options = {"cursor_factory": importlib.import_module("psycopg2.extensions").cursor}
         with self.connection.cursor(**options) as cursor:
+            for name in _ENDS if hasattr(cursor, "adapters") else ():
+                finite = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
+                cursor.adapters.register_loader(name, _loader_with_infinity(name, finite))
             yield cursor
 
     def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
@@ -232,6 +289,10 @@ class PostgreSQL(Engine):
             "PreventCommandIfReadOnly",
             "aclcheck_error",
         )
+        if report.source_function == "CheckCmdReplicaIdentity":
+            return (
+                f"SQLSTATE {state}, {report.message_primary}. {report.message_detail or report.message_hint}"
+            )
         if is_own and state.startswith(_WITHOUT_VALUES):
             return f"SQLSTATE {state}, {type(error).__name__}: {report.message_primary}"
         return f"SQLSTATE {state}, {super().error_text(error, hides=hides)}"
@@ -297,13 +358,30 @@ class PostgreSQL(Engine):
 
         kind, key = self.columns(rows)[column], self._key(column)
         is_text = kind == "uuid" or self.kind(kind) == "text"
-        listed = key if is_text else f"on ({key}) {key}, comity_rows.{self.quote(column)}"
+        value = f"comity_rows.{self.quote(column)}"
+        if self.kind(kind) in ("time", "zoned"):
+            # In the session's zone, the end of the year 9999 may lie in the next year.
+            time = f"({value} at time zone 'UTC')" if self.kind(kind) == "zoned" else value
+            value = f"case when not isfinite({time}) or extract(year from {time}) between 1 and 9999 then {time} end"
+        listed = key if is_text else f"on ({key}) {key}, {value}"
         for batch in self.batches(f"select distinct {listed} from {rows} comity_rows"):
-            keys = pa.array([row[0] for row in batch], pa.string())
             if is_text:
+                keys = pa.array([row[0] for row in batch], pa.string())
                 yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
-            else:
-                yield keys, self._array([row[1] for row in batch], kind)
+                continue
+            cells = {row[0]: row[1] for row in batch}
+            if any(text and cell is None for text, cell in cells.items()):
+                raise _beyond_arrow(column, "dates outside of the years 1 to 9999")
+            # Arrow's decimals are finite.
+            if infinite := [
+                text for text in ("=-Infinity", "=Infinity") if kind == "numeric" and text in cells
+            ]:
+                yield pa.array(infinite), pa.array([float(cells.pop(text)) for text in infinite])
+            try:
+                values = self._array(list(cells.values()), kind)
+            except pa.ArrowInvalid:
+                raise _beyond_arrow(column, f"numbers that need more than {_DIGITS_MAX} digits") from None
+            yield pa.array(list(cells), pa.string()), values
 
     def _array(self, values: list[Any], kind: str) -> Any:
         from comity.steps.tables.arrow import pa
@@ -380,7 +458,14 @@ class PostgreSQL(Engine):
 
     def obstacle(self, name: Name) -> str:
         obstacles = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
-        return str(obstacles[0][0]) if obstacles else ""
+        return str(obstacles[0][0]) if obstacles else _missing_key(self._keyless(self.named(name)))
+
+    def _keyless(self, table: str) -> list[tuple[Any, ...]]:
+        if not self.run("select 1 from pg_publication limit 1"):
+            return []
+        # The planner expects many rows from each function, and would compile the statement.
+        self._set({"jit": "off"})
+        return self.run(_WITHOUT_IDENTITY.format(table=self.literal(table)))
 
     def lacking(self, name: Name) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
@@ -450,7 +535,10 @@ class PostgreSQL(Engine):
         self.allow_deletes(self.named(name))
 
     def allow_deletes(self, table: str) -> None:
-        for partition, may_alter in self.run(_WITHOUT_IDENTITY.format(table=self.literal(table))):
+        keyless = self._keyless(table)
+        if problem := _missing_key(keyless):
+            raise unwritable("table_not_replaceable", problem)
+        for partition, may_alter, _ in keyless:
             statement = f"ALTER TABLE {partition} REPLICA IDENTITY FULL"
             if not may_alter:
                 problem = f"{partition} is in a publication without a replica identity, so its rows cannot be deleted"
@@ -480,6 +568,22 @@ class PostgreSQL(Engine):
             f"delete from {table} where {where or 'true'}; insert into {table} ({listed})"
             f" overriding system value select {', '.join(values.values())} from {staged}"
         )
+
+
+def _missing_key(keyless: Sequence[tuple[Any, ...]]) -> str:
+    """The refusal for the rows of `_WITHOUT_IDENTITY`; empty if `FULL` serves for all of them."""
+    for table, _, why in keyless:
+        if why:
+            return (
+                f"{table} is in a publication and has no key. REPLICA IDENTITY FULL is no remedy, because {why}."
+                " Create or alter the table so that it has a primary key, and publish the key's columns"
+            )
+    return ""
+
+
+def _beyond_arrow(column: str, what: str) -> UnwritableError:
+    problem = f"the column {column!r} has {what}, so Comity cannot apply an obligation to it. Change them in the query"
+    return unwritable("obligation_column_invalid", problem, column=column)
 
 
 ENGINE: Final = PostgreSQL

@@ -1,5 +1,6 @@
 """PostgreSQL with other sessions, few rights, few resources, and each kind of connection."""
 
+import math
 import signal
 import subprocess
 import sys
@@ -19,6 +20,7 @@ import comity
 from comity.node.client import TermForm
 from comity.steps.engines.connections import opened
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.reading import some_rows
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of
@@ -483,3 +485,40 @@ def test_groups_of_texts_need_no_md5(warehouse, address):
     )
     written(in_fips_mode, "select 1 as id, unnest(array['a', 'a', 'A']) as email", groups)
     assert warehouse.rows("t") == [(1, "a")] * 2
+
+
+def coarser(column, **how):
+    terms = [TermForm("coarser", {"column": column, **how})]
+    return replace(pseudonyms(column), obligations=terms)
+
+
+@pytest.mark.parametrize("driver", [psycopg2, psycopg], ids=["psycopg2", "psycopg"])
+def test_infinite_dates_and_numbers_are_masked_and_loaded(warehouse, address, driver):
+    warehouse = replace(warehouse, connection=lambda: closing(driver.connect(address)))
+
+    def query(kind, *values):
+        return f"select unnest(array[{', '.join(map(repr, values))}, null]::{kind}[]) as v"
+
+    for kind in ("date", "timestamp", "timestamptz"):
+        times = query(kind, "-infinity", "2024-03-01 12:00", "9999-12-31 23:59:59+00", "infinity")
+        written(warehouse, times, coarser("v", to="year"), name=f"years_{kind}")
+        assert set(warehouse.rows(f"years_{kind}")) == {(1,), (2024,), (9999,), (None,)}
+        written(warehouse, query(kind, "infinity"), name=f"whole_{kind}")
+        with opened(warehouse.table(f"whole_{kind}"), "out") as target:
+            assert some_rows(target)["v"][0].year == 9999
+        for far in ("10000-01-05", "0044-03-15 BC"):
+            assert "years 1 to 9999" in refusal(
+                warehouse, query(kind, far), coarser("v", to="year"), name="far"
+            )
+    for name, more in (("mixed", ["17.5"]), ("only", [])):
+        written(warehouse, query("numeric", "-infinity", "infinity", *more), coarser("v", step=10), name=name)
+        assert {v and float(v) for (v,) in warehouse.rows(name)} >= {
+            -math.inf,
+            math.inf,
+            None,
+            *[10] * len(more),
+        }
+    assert "obligation_column_invalid" in refusal(
+        warehouse, query("numeric", "infinity"), pseudonyms("v"), name="far"
+    )
+    assert "76 digits" in refusal(warehouse, query("numeric", "1e90"), coarser("v", step=10), name="far")

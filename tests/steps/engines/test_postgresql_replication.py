@@ -1,0 +1,119 @@
+"""A real publisher and subscriber of PostgreSQL: after each write or refusal, the subscriber has the same rows."""
+
+import itertools
+from contextlib import closing
+from types import SimpleNamespace
+
+import psycopg2
+import pytest
+
+from comity.steps.engines.port import EngineFailedError
+from postgresql import postgresql
+from publishing import refusal, written
+from studies import eventually
+from warehouses import Warehouse
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("replication")]
+
+NUMBERS = itertools.count()
+PARTS = (
+    "create table {s}.t (id int, more text) partition by list (id); create table {s}.t1 partition of {s}.t for values"
+    " in (1); create table {s}.t2 partition of {s}.t default"
+)
+NESTED = "create domain {s}.places as point[]; create type {s}.pair as (n int, at {s}.places)"
+VIA_ROOT = "with (publish_via_partition_root)"
+
+
+def run(address, statement):
+    with closing(psycopg2.connect(address)) as connection, connection.cursor() as cursor:
+        connection.autocommit = True
+        cursor.execute(statement)
+        return cursor.fetchall() if cursor.description else None
+
+
+@pytest.fixture(scope="module")
+def servers():
+    settings = "-c wal_level=logical -c wal_retrieve_retry_interval=50ms -c wal_writer_delay=10ms"
+    with postgresql("UTC", settings) as publisher, postgresql("UTC", settings) as subscriber:
+        yield [url.replace("+psycopg2", "") for url in (publisher, subscriber)]
+
+
+@pytest.fixture
+def replicated(servers):
+    """Makes the table `t` on both servers, and subscribes to it."""
+    (publisher, subscriber), name = servers, f"r{next(NUMBERS)}"
+    warehouse = Warehouse("postgresql", lambda: closing(psycopg2.connect(publisher)), name)
+
+    def follows(*ids):
+        eventually(lambda: run(subscriber, f"select id from {name}.t order by 1") == [(n,) for n in ids])
+
+    def subscribe(definition, publication=""):
+        if int(run(publisher, "show server_version_num")[0][0]) < 150_000 and publication.startswith("("):
+            pytest.skip("column lists and row filters need PostgreSQL 15")
+        for address in servers:
+            run(address, f"create schema {name}; {definition}".replace("{s}", name))
+        run(publisher, f"create publication {name} for table {name}.t {publication}")
+        run(publisher, f"insert into {name}.t (id) values (1)")
+        run(subscriber, f"create subscription {name} connection '{publisher}' publication {name}")
+        follows(1)
+        return SimpleNamespace(warehouse=warehouse, follows=follows)
+
+    yield subscribe
+    run(subscriber, f"drop subscription if exists {name}")
+
+
+@pytest.mark.parametrize(
+    ("definition", "publication", "more"),
+    [
+        ("create table {s}.t (id int, more varchar[])", "", "array['a']::varchar[]"),
+        (PARTS, "", "'a'::text"),
+        (PARTS, VIA_ROOT, "'a'::text"),
+        (PARTS.replace("int,", "int primary key,").replace("text", "json"), VIA_ROOT, "'1'::json"),
+    ],
+    ids=["plain", "partitions", "via_root", "via_root_with_key"],
+)
+def test_a_subscriber_follows_each_write(replicated, definition, publication, more):
+    pair = replicated(definition, publication)
+    for number in (2, 3):
+        written(pair.warehouse, f"select {number} as id, {more} as more")
+        pair.follows(number)
+
+
+@pytest.mark.parametrize(
+    ("definition", "publication", "why"),
+    [
+        ("create table {s}.t (id int, more json)", "", "compare the values of its column more"),
+        (
+            f"{NESTED}; create table {{s}}.t (id int, more {{s}}.pair)",
+            "",
+            "compare the values of its column more",
+        ),
+        ("create table {s}.t (id int, more text)", "(id)", "the publication lists its columns"),
+        (PARTS, f"(id) {VIA_ROOT}", "the publication lists its columns"),
+        (PARTS + "; alter table {s}.t1 add primary key (id)", VIA_ROOT, "t1 has another replica identity"),
+    ],
+    ids=["json", "nested_point", "list", "list_via_root", "mixed"],
+)
+def test_a_table_that_needs_a_key_is_refused_until_it_has_one(
+    replicated, servers, definition, publication, why
+):
+    pair = replicated(definition, publication)
+    query, schema = "select 2 as id, more from {s}.t", pair.warehouse.schema
+    answer = refusal(pair.warehouse, query)
+    assert (why in answer, "primary key" in answer) == (True, True), answer
+    assert not run(
+        servers[0],
+        f"select from pg_class where relnamespace = '{schema}'::regnamespace and relreplident = 'f'",
+    )
+    for address in servers:
+        run(address, f"alter table {schema}.t add primary key (id)")
+    written(pair.warehouse, query)
+    pair.follows(2)
+
+
+def test_a_new_table_is_refused_too_and_a_filter_beside_the_key_is_explained(replicated, servers):
+    pair = replicated("create table {s}.t (id int primary key, more text)", "(id, more) where (more is null)")
+    with pytest.raises(EngineFailedError, match="not part of the replica identity"):
+        written(pair.warehouse, "select 2 as id, 'a'::text as more")
+    run(servers[0], f"create publication whole for tables in schema {pair.warehouse.schema}")
+    assert "primary key" in refusal(pair.warehouse, "select point(1, 2) as place", name="new")
