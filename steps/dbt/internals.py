@@ -24,7 +24,7 @@ from comity.steps.dbt.adapters import WITH_DRIVER, engine_of
 from comity.steps.engines.port import LOWER, Engine
 from comity.steps.storage.dataset_names import table_dataset
 
-VERSIONS: Final = ("1.9", "1.12")
+VERSIONS: Final = ("1.9.3", "1.12")
 """The first and the last version of dbt-core that fit."""
 
 NEEDED: Final = {

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from sqlglot.dialects.duckdb import DuckDB
 from sqlglot.errors import ParseError, TokenError
+from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
 from comity.protocol.pooling.figures import QuestionError
 from comity.protocol.pooling.records import QUESTION_CHARS_MAX
@@ -75,6 +76,14 @@ _SYNONYMS: Final = {
     "ceiling": "ceil",
 }
 NUMBER: Final = re.compile(r"-?[0-9]{1,18}(\.[0-9]{0,18})?([eE][-+]?[0-9]{1,2})?")
+_TESTS: Final = (*COMPARISONS, "Not", "Is", "In", "Like", "Between")
+_SPELLED_OUT: Final = {"ISNULL": ("IS", "NULL"), "NOTNULL": ("IS", "NOT", "NULL")}
+_UNCLEAR: Final = re.compile(
+    r"\bIS (NOT )?(NULL|TRUE|FALSE) (PLUS|DASH|STAR|SLASH|DIV|DPIPE|DCOLON|N?EQ|[LG]TE?|NOT|LIKE|IN|BETWEEN|IS)\b"
+    r"|\b(N?EQ|[LG]TE?) NOT\b"
+)
+"""Kinds of tokens: an operator after an IS test, or before a NOT. sqlglot's releases group these differently."""
+_BRACKETS: Final = "put brackets around a condition that is an operand of a further operator"
 _TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLEAN|DECIMAL(\([0-9,]{1,5}\))?")
 
 
@@ -176,7 +185,10 @@ def _parsed(sql: str) -> tuple[Any, list[str]]:
     dialect = DuckDB()
     try:
         tokens = plain_tokens(sql, dialect.tokenize(sql))
-        return dialect.parser().parse(tokens, sql)[0], selected_texts(sql, tokens)
+        spelled = [plain for token in tokens for plain in _spelled_out(token)]
+        if _UNCLEAR.search(" ".join(token.token_type.name for token in spelled)):
+            raise QuestionError(_BRACKETS)
+        return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens)
     except TokenError as exc:
         raise QuestionError("the SQL cannot be read: close each quote and each comment") from exc
     except RecursionError as exc:
@@ -186,6 +198,13 @@ def _parsed(sql: str) -> tuple[Any, list[str]]:
         errors = exc.errors[:1] if isinstance(exc, ParseError) else []
         place = "".join(f" near {error['highlight']!r:.40} in line {error['line']}" for error in errors)
         raise QuestionError(f"the SQL cannot be read{place}. Write it as in: {EXAMPLE}") from exc
+
+
+def _spelled_out(token: Token) -> list[Token]:
+    words = _SPELLED_OUT.get(token.token_type.name, ())
+    return [
+        Token(TokenType[word], word, token.line, token.col, token.start, token.end) for word in words
+    ] or [token]
 
 
 def _kind(node: object) -> str:
@@ -203,6 +222,15 @@ def _require_allowed(node: Any) -> None:
     arguments = {name for name, value in node.args.items() if value}
     for name in sorted(arguments.difference(_ARGUMENTS[_kind(node)].split())):
         raise _refusal(name)
+    # DuckDB and sqlglot agree on the order of two tests only if the outer one is IS, or the only comparison.
+    parent = _kind(node.parent)
+    if parent in COMPARISONS:
+        is_unclear = _kind(node) in COMPARISONS
+    else:
+        is_operand = parent in (*_BINARY, "Neg", "Between") or (parent, node.arg_key) == ("In", "this")
+        is_unclear = is_operand and parent != "Is" and _kind(node) in _TESTS
+    if is_unclear:
+        raise QuestionError(_BRACKETS)
 
 
 def _direction(key: Any) -> str:
@@ -225,7 +253,7 @@ class _Reader:
 
         if depth > DEPTH_MAX:
             raise QuestionError(TOO_DEEP)
-        match kind := _kind(node):
+        match kind := _kind(node := _with_is_last(node)):
             case _ if kind in _BINARY:
                 binary = Node(_BINARY[kind], parts(node.this, node.expression))
                 return Node("NOT", (binary,)) if node.args.get("negate") else binary
@@ -283,6 +311,19 @@ class _Reader:
                 return Node("star")
             case other:
                 raise _refusal(other)
+
+
+def _with_is_last(node: Any) -> Any:
+    """DuckDB reads `a > b IS TRUE` as `(a > b) IS TRUE`. Most releases of sqlglot give IS only the right operand."""
+    if _kind(node) not in COMPARISONS:
+        return node
+    outer = node.expression
+    test = outer.this if _kind(outer) == "Not" else outer
+    if _kind(test) != "Is":
+        return node
+    compared = type(node)(this=node.this.copy(), expression=test.this.copy())
+    regrouped = type(test)(this=compared, expression=test.expression.copy(), negate=test.args.get("negate"))
+    return regrouped if outer is test else type(outer)(this=regrouped)
 
 
 def _unary(node: Any, operand: Node) -> Node:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import http.client
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl
 
 import fsspec
 from moto.server import ThreadedMotoServer
@@ -30,10 +31,26 @@ class Store:
 
 
 @contextmanager
-def s3_server() -> Generator[dict[str, Any]]:
-    """Run a server. Yields the options of `fsspec` for it: its address is given, and so are the keys."""
+def s3_server(refusal: Callable[[dict[str, str]], int | None] | None = None) -> Generator[dict[str, Any]]:
+    """Run a server. Yields the options of `fsspec` for it: its address is given, and so are the keys.
+
+    `refusal` gives the status with which it refuses a request with some query, as a store does that lacks a call.
+    """
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
+    moto = server._server.app
+
+    def answer(request: dict[str, Any], begin: Any) -> Any:
+        status = refusal and refusal(dict(parse_qsl(request["QUERY_STRING"], keep_blank_values=True)))
+        if not status:
+            return moto(request, begin)
+        code = {400: "InvalidRequest", 403: "AccessDenied", 405: "MethodNotAllowed", 501: "NotImplemented"}[
+            status
+        ]
+        begin(f"{status} {code}", [("Content-Type", "application/xml")])
+        return [f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode()]
+
+    server._server.app = answer
     try:
         host, port = server.get_host_and_port()
         # All servers of a process have the same buckets.

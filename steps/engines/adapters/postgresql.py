@@ -178,7 +178,7 @@ _ENDS: Final = {
 @cache
 def _loader_with_infinity(type_name: str, finite: Any) -> Any:
     """A loader of psycopg 3, whose own refuses infinite dates and times."""
-    ends = dict(zip((b"-infinity", b"infinity"), _ENDS[type_name], strict=True))
+    ends = dict[bytes, date](zip((b"-infinity", b"infinity"), _ENDS[type_name], strict=True))
 
     def prepare(loader: Any, oid: int, context: Any = None) -> None:
         loader.finite = finite(oid, context)

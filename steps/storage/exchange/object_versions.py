@@ -5,15 +5,18 @@ Delete markers stay. They hold no data, and removing one can make an earlier obj
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Any, Final
 
 REMEDY: Final = (
     "Give the writer s3:ListBucketVersions, s3:GetObjectVersion, s3:DeleteObjectVersion,"
     " s3:ListBucketMultipartUploads and s3:AbortMultipartUpload. Under an object lock, try again when it has ended"
 )
+_DIRECTORY_BUCKET: Final = "--x-s3"
+"""The end of the name of S3's directory buckets. They have no versions, and list only whole folders."""
+_UNSUPPORTED: Final = (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,24 +47,38 @@ def delete_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersio
 def abort_uploads(files: Any, path: str) -> None:
     """Delete the parts that killed writers have left of one object. MinIO lists them only by the whole key."""
     bucket, _, key = path.partition("/")
-    for upload in list(_entries(files, "list_multipart_uploads", path, "Uploads", "UploadIdMarker")):
+    prefix = f"{path.rpartition('/')[0]}/" if bucket.endswith(_DIRECTORY_BUCKET) else path
+    for upload in list(_entries(files, "list_multipart_uploads", prefix, "Uploads", "UploadIdMarker")):
         if upload["Key"] == key:
             files.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"])
 
 
 def versions_in(files: Any, prefix: str) -> list[ObjectVersion]:
+    """The object versions below a prefix; none if the bucket has never had versions, or cannot have any."""
     bucket = prefix.partition("/")[0]
     try:
         entries = list(_entries(files, "list_object_versions", prefix, "Versions", "VersionIdMarker"))
-    except OSError:
-        # Some stores lack this call. A bucket has a status from the day on which versioning is first turned on.
-        with contextlib.suppress(OSError):
-            if not files.call_s3("get_bucket_versioning", Bucket=bucket).get("Status"):
-                return []
+    except OSError as exc:
+        if _is_unversioned(files, bucket, exc):
+            return []
         raise
     return [
         ObjectVersion(f"{bucket}/{entry['Key']}", entry["VersionId"], entry["IsLatest"]) for entry in entries
     ]
+
+
+def _is_unversioned(files: Any, bucket: str, unlisted: OSError) -> bool:
+    """Whether a bucket that lists no versions has none. It has a status from the day of its first versioning."""
+    try:
+        return not files.call_s3("get_bucket_versioning", Bucket=bucket).get("Status")
+    except OSError as exc:
+        return bucket.endswith(_DIRECTORY_BUCKET) or all(map(_is_unsupported, (unlisted, exc)))
+
+
+def _is_unsupported(error: OSError) -> bool:
+    """Whether the store lacks a call. A missing right or an outage says nothing about versions."""
+    answer: Any = getattr(error.__cause__, "response", None) or {}
+    return answer.get("ResponseMetadata", {}).get("HTTPStatusCode") in _UNSUPPORTED
 
 
 def _entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Iterator[Any]:

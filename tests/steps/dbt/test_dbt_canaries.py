@@ -35,7 +35,7 @@ def test_another_dbt_is_named_with_the_versions_that_fit(
     said = str(refused.value)
     assert f"dbt-core {version('dbt-core')} does not fit" in said
     assert problem in said
-    assert "Install dbt-core 1.9 to 1.12" in said
+    assert "Install dbt-core 1.9.3 to 1.12" in said
 
 
 def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:

@@ -31,8 +31,10 @@ age NOT BETWEEN -5 AND 40.5; (age < 20 OR age > 60) AND sex != 'male'; year(date
 date >= DATE '2024-01-01'; date < '2024-03-01'; ward LIKE 'a%'; ward NOT LIKE 'a%'; cost > .5
 cost IN (999999999999999999, 1.250000000000000001, 2.5); bmi < 2.5e1; age // 10 * 10 = 20
 age > 0.000000000000000001; age = '21'; NOT (age < 9 OR age IS NULL); cost < 1_000
-date_trunc('year', date) = '2024-01-01'; age // 7 * 7 < 999999999999999999"""
+date_trunc('year', date) = '2024-01-01'; age // 7 * 7 < 999999999999999999
+ward = 'a1' IS NOT TRUE; age > 30 IS NULL; NOT age >= 40 IS FALSE; NOT ward IN ('b') ISNULL; age < 9 NOTNULL"""
 QUESTIONS = [
+    "SELECT ward, count(*) FROM visits GROUP BY ward HAVING count(*) > 9 IS TRUE AND ward = 'b' IS FALSE ORDER BY 1",
     *(
         f"SELECT {group} AS g, count(*) FROM visits v GROUP BY ALL ORDER BY g"
         for group in re.split("; |\n", GROUPS)
@@ -206,6 +208,14 @@ def test_a_refusal_says_what_to_write(sql):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "test", ["age IS NULL = died", "died = NOT died IS TRUE", "NOT age IN (1) + 1", "1 = 2 > 3"]
+)
+def test_operators_that_parsers_group_differently_need_brackets(test):
+    with pytest.raises(QuestionError, match="put brackets"):
+        compiled(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
+
+
 def test_no_text_takes_long():
     doubled = ", ".join(f"a{n} + a{n} AS a{n + 1}" for n in range(35))
     texts = [f"count(*) AS a0, {doubled}", "1" + " + 1" * 4_000, "age" + "::int" * 3_000, "a." * 9_000 + "a"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import itertools
@@ -392,6 +393,29 @@ def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monke
             with pytest.raises(FileError, match=r"no deletion is signed.*s3:DeleteObjectVersion"):
                 store.delete(NAME, [FIRST], with_sidecar=True)
     assert store.sidecar(NAME)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "status", "is_signed"),
+    [("plain", 501, True), ("plain", 405, True), ("plain", 403, False), ("fast--euw1-az1--x-s3", 400, True)],
+)
+def test_a_store_without_versions_confirms_a_deletion(name, status, is_signed):
+    def refusal(query):
+        if query.keys() & {"versions", "versioning"}:
+            return status
+        # A directory bucket lists only whole folders.
+        return 400 if "uploads" in query and name != "plain" and not query["prefix"].endswith("/") else None
+
+    with s3_server(refusal) as options:
+        options["config_kwargs"]["s3"] = {"disable_s3_express_session_auth": True, "addressing_style": "path"}
+        made = bucket(options, name)
+        store = BucketExchange(made.address, made.options)
+        write(store, 1)
+        with (
+            contextlib.nullcontext() if is_signed else pytest.raises(FileError, match="no deletion is signed")
+        ):
+            assert store.delete(NAME, [FIRST], with_sidecar=True) == [FIRST]
 
 
 def refused_with(status: int, code: str) -> Exception:
