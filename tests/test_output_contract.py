@@ -242,7 +242,7 @@ class Clinic:
 
     def query_spark(self, case, name):
         warehouse = warehouse_of("spark")
-        warehouse.connection().createDataFrame(table_of(CASES[case].sql)).createOrReplaceTempView(
+        warehouse.connection().createDataFrame(table_of(CASES[case].sql).to_pandas()).createOrReplaceTempView(
             f"given_{name}"
         )
         self.step(case, name, comity.Query(f"select * from given_{name}"), table=warehouse.table(name))
@@ -250,7 +250,7 @@ class Clinic:
 
     def frame_saved(self, case, name):
         spark, path = warehouse_of("spark").connection(), str(self.folder / name)
-        frame = spark.createDataFrame(table_of(CASES[case].sql))
+        frame = spark.createDataFrame(table_of(CASES[case].sql).to_pandas())
         self.step(
             case,
             name,

@@ -1,0 +1,92 @@
+"""The contracts of outputs, lakes and pooling: with the ends of the ranges in `pyproject.toml`, and the current dbt."""
+
+import json
+import os
+import subprocess
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from neighbours import FOLDER, ROOT, python_environment
+
+pytestmark = pytest.mark.xdist_group("extras")
+
+SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+EXTRAS = ("node", "dagster", "duckdb", "postgresql", "spark", "iceberg", "delta", "buckets", "mcp")
+"""The extras that the contracts use. `dagster` has all of `tables`."""
+RANGES = [
+    *SETTINGS["project"]["dependencies"],
+    *(line for extra in EXTRAS for line in SETTINGS["project"]["optional-dependencies"][extra]),
+]
+TOOLS = (
+    "pytest",
+    "hypothesis",
+    "moto",
+    "s3fs",
+    "polars",
+    "dbt-",
+    "dagster-dbt",
+    "dagster-d",
+    "dagster-iceberg",
+)
+TOOLS += ("dagster-polars", "psycopg", "pyiceberg")
+"""The beginnings of the names of the further packages that these tests import."""
+UNUSED = ("dagster-dlt", "dagster-docker", "dbt-spark")
+CONTRACTS = {
+    "outputs": ["tests/test_output_contract.py"],
+    "lakes": [
+        "tests/steps/lakes",
+        "tests/steps/python_api/test_step_lakes.py",
+        "tests/dagster_bridge/gate/test_lake_tables.py",
+    ],
+    "pooling": ["tests/steps/pooling"],
+    "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark"],
+}
+CHOICES = {
+    # dbt 1.9 asks for an older protobuf than the extra `node`. The tests need both in one environment.
+    "lowest": (["--resolution", "lowest-direct"], [line for line in RANGES if line.startswith("protobuf")]),
+    "newest": ([], [*RANGES, "pyiceberg[pyiceberg-core,sql-sqlite]"]),
+    # dbt runs without its experimental parser, whose installation needs more than a package index.
+    "dbt": ([], ["dbt-core", "dbt-core-experimental-parser; python_version < '3'"]),
+}
+"""For each environment: the arguments of uv, and the requirements that override the caps of other packages."""
+
+
+def programs(choice):
+    """Installs an environment. Delete it from `.venv-neighbours` to get newer releases."""
+    groups = SETTINGS["dependency-groups"]
+    tools = [line for line in (*groups["test"], *groups["engines"]) if line.startswith(TOOLS)]
+    tools = [line for line in tools if not line.startswith(UNUSED)]
+    arguments, overriding = CHOICES[choice]
+    FOLDER.mkdir(exist_ok=True)
+    overrides = FOLDER / f"extras-{choice}.txt"
+    overrides.write_text("\n".join([*SETTINGS["tool"]["uv"]["override-dependencies"], *overriding]))
+    return python_environment(
+        f"extras-{choice}", *arguments, "--override", overrides, *RANGES, *tools, "-e", "."
+    )
+
+
+def versions(folder):
+    command = [ROOT / "scripts/_uv", "pip", "list", "--python", folder / "python", "--format", "json"]
+    listed = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
+    wanted = {"dbt-core", *(canonicalize_name(Requirement(line).name) for line in RANGES)}
+    return {entry["name"]: entry["version"] for entry in listed if entry["name"] in wanted}
+
+
+@pytest.mark.parametrize(
+    ("choice", "contract"),
+    [
+        *((end, name) for end in ("lowest", "newest") for name in ("outputs", "lakes", "pooling")),
+        ("dbt", "dbt"),
+    ],
+)
+def test_a_contract_holds(choice, contract, tmp_path):
+    folder = programs(choice)
+    print(versions(folder))  # noqa: T201  # pytest shows it after a failure, and with -s
+    # Packages of such different ages warn about each other.
+    options = ("-q", "--tb=short", "-W", "ignore", "-p", "no:anyio", f"--basetemp={tmp_path}")
+    command = [folder / "python", "-P", "-m", "pytest", *options, *CONTRACTS[contract]]
+    variables = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    subprocess.run(command, cwd=ROOT, env=variables, check=True)
