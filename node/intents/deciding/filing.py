@@ -159,6 +159,9 @@ def resumable(core: CoalitionCore, drafted: Draft, form: StepForm) -> bytes | No
             continue
         if tracked.standing in ENDED:
             continue
+        if tracked.is_old(core.clock.now()):
+            # Its next ask would only end it.
+            continue
         permit, runs = tracked.permit, {form.run, *form.resumes}
         if permit is None or not begun_by_others(core.holdings.under(permit.id), permit.id, runs):
             open_intent = open_intent or row.intent

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
+import json
 
+import pytest
+import trio
+
+from agents import configure
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.home.home import Home
@@ -11,7 +15,9 @@ from comity.node.home.worker_tokens import issue, token_of
 from comity.node.notify.health_changes import LASTING_S, HealthChanges
 from comity.node.signing.hand import now
 from command_line import comity
+from metrics_read import scraped
 from moved_clock import MovedClock
+from receivers import receiver
 from studies import BASE, INSTITUTE, NORTH, backup, eventually, policy, restore, studies
 
 pytestmark = pytest.mark.slow
@@ -202,6 +208,16 @@ def test_a_named_credential_stands_for_its_renewal(north, clock):
     renewed(north)
     clock.day = 410
     assert north.make("table", credential=named)
+
+
+def test_webhook_and_metrics_have_the_problem_of_the_status(here, north):
+    issue(Home(north.home), "etl-1", ("*/**",), "production", now() - 90 * DAY_S, now() - DAY_S)
+    with receiver() as hook:
+        configure(north, notify_webhook=hook.url)
+        here.restart(north)
+        event = json.loads(hook.told.get(timeout=30)[1])
+    assert (event["event"], event["assets"], event["problems"]) == ("health", [], [problems(north)["etl-1"]])
+    assert trio.run(scraped, Home(north.home))["comity_problems", (("check", "workers"),)] == 1
 
 
 def test_the_webhook_hears_of_ends_at_once_and_of_lasting_outages():

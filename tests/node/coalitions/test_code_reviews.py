@@ -19,9 +19,21 @@ from comity.node.signing import code_reviews
 from comity.node.signing.hand import now
 from comity.steps.evidence.sources_for_review import sources_in
 from command_line import comity
+from moved_clock import MovedClock
 from older_stores import sql
 from organizations import DIGEST
-from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on, policy, restore
+from studies import (
+    INSTITUTE,
+    NORTH,
+    Member,
+    Studies,
+    clinic_and_institute,
+    eventually,
+    on,
+    policy,
+    restore,
+    studies,
+)
 
 NEEDS = '@mode("defer") @reason("code_not_reviewed") @needs("code_review{}")'
 AT_HOME = on(
@@ -290,3 +302,25 @@ def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pyt
         "letters",
         sources_in(work.folder, ["letters"])[0].digest.hex(),
     )
+
+
+@pytest.mark.slow
+def test_only_the_review_of_code_in_use_is_a_problem_and_its_reviewer_renews_it(monkeypatch):
+    clock = MovedClock(monkeypatch)
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], policy({"*/**": "internal"}), AT_HOME)
+        work, ann = Checkout(here.place / "work", "letters"), officer(north, "--days", "300")
+        for text in ("first", "second"):
+            work.change(text)
+            work.sign(ann, "review", "letters")
+            north.work(work.run(north))
+        clock.day = 80
+        assert "the review of the code of" in work.run(north).warnings[0]
+        (row,) = north.comity("renew", "--check", status=1)["endings"]
+        assert "--key FILE" in north.says("renew", row["id"][:12], "--yes", status=1)
+        clock.day = 95
+        assert work.run(north).outcome == "defer"
+        north.comity("renew", "letters", "--key", ann.key, "--yes")
+        assert north.comity("renew", "--check")["endings"] == []
+        assert permitted(north, work.run(north)).warnings == []

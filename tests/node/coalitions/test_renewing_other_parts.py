@@ -1,0 +1,50 @@
+"""`comity renew` with offers and agreements to share."""
+
+from __future__ import annotations
+
+import pytest
+
+from agents import officer
+from moved_clock import MovedClock
+from pooling import TOTAL, offer, study, terms, visits
+from studies import INSTITUTE, NORTH, policy, studies
+
+pytestmark = pytest.mark.slow
+
+
+def due(member):
+    return {(row["kind"], row["name"]) for row in member.comity("renew", "--check", status=None)["endings"]}
+
+
+def test_an_offer_is_renewed_with_its_options_unless_it_was_withdrawn(monkeypatch):
+    clock = MovedClock(monkeypatch)
+    with studies() as here:
+        institute, north, south = study(here, terms("visits"))
+        offer(north, institute, "visits", visits(east=60), "--without", "age", "--days", "30")
+        offer(south, institute, "visits", visits(east=60), "--days", "30")
+        south.comity("offer", "--withdraw", "visits")
+        clock.day = 40
+        assert (due(north), due(south)) == ({("offer", "visits")}, set())
+        north.comity("renew", "visits", "--yes")
+        assert due(north) == set()
+        assert "Questions about age are declined" in north.says("offer")
+        assert institute.comity("pool", TOTAL.format("visits"), "--wait", 30)["rows"][0]["patients"] == 60
+
+
+def test_an_agreement_to_share_warns_the_step_and_is_renewed(monkeypatch):
+    clock = MovedClock(monkeypatch)
+    releases = f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\napprovals = ["officer"]\n'
+    with studies() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        here.found("study", [north, institute], policy({"*/shared": "shared"}, more=releases))
+        north.make("shared")
+        ann = officer(north, "--days", "300")
+        whose = ("--key", ann.key, "--credential", ann.credential)
+        north.comity("release", "approve", "shared", "--to", INSTITUTE, "--days", "60", *whose)
+        clock.day = 50
+        assert f"the agreement to share {NORTH}/shared with {INSTITUTE}" in north.step("shared").warnings[0]
+        clock.day = 70
+        assert due(north) == {("agreement", f"{NORTH}/shared")}
+        north.comity("renew", "shared", "--key", ann.key, "--yes")
+        assert due(north) == set()
+        assert [row["state"] for row in north.comity("release", "list") if row["record"]] == ["approved"]
