@@ -67,6 +67,7 @@ RANGES_MAX: Final = COLUMNS_MAX // 2
 CROSSINGS_MAX: Final = 1_024
 """Crossings into one output. Each stands for all partitions of an asset that are alike."""
 OWNERS_MAX: Final = 32
+"""A list of live owners that is cut here still has more than a coalition has members, so it allows no permit either."""
 TERMS_MAX: Final = 32
 """Data classes, and restrictions, of one governance state: what a header has room for."""
 COLUMN_CLASSES_BYTES_MAX: Final = 4_096

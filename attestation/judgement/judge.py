@@ -379,7 +379,6 @@ def _judge_class(
         weight=weight,
         state=state,
         # A permit needs the votes of these owners. Owners that were never members are heard in their own coalition.
-        # A list that is cut still has more owners than a coalition has members, so it allows no permit either.
         live=heard_here(governance, live_owners(sources, facts.policies, t))[:OWNERS_MAX],
     )
     return ClassWorking(

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from typing import Any, Final
+from functools import cache, partial
+from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -39,6 +39,7 @@ from comity.protocol.bodies.governance import (
     Endorsement,
     NodeCertificate,
     OwnerPolicy,
+    PublicKey,
     ReferenceValues,
 )
 from comity.protocol.deciding.code_reviews import AUTHORED, assets_of
@@ -55,6 +56,8 @@ SUBJECTS_KEPT_S: Final = 600
 """Seconds for which the assets and their code are not read again. That takes three records for each asset."""
 STATEMENTS_LISTED_MAX: Final = 1_000
 """The organization's newest statements about code, which `comity renew` finds by their ids."""
+_Revocations: TypeAlias = dict[tuple[PublicKey, str], int]
+"""By key and realm: when one of its credentials was last revoked, in any coalition."""
 _SUBJECT_KINDS: Final = ("agent", "automation", "person")
 
 
@@ -65,9 +68,10 @@ def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[Endin
         for_renewal: whether each has its record, and reviews of other code are listed, too.
     """
     member, holdings = core.identity.member, core.holdings
-    records: list[AnyRecord] = [r for form in GOVERNING for r in holdings.every(form) if r.member == member]
     names = _subjects(core)
-    records += [r for subject in names for r in holdings.about(subject) if _is_wanted(core, r)]
+    records: list[AnyRecord] = [
+        r for subject in names for r in holdings.about(subject) if _is_wanted(core, r)
+    ]
     records += _newest_agreements(core)
     needed = {record.id.hex() for record in records}
     records += statements_for(core, "", STATEMENTS_LISTED_MAX, member) if for_renewal else ()
@@ -75,7 +79,7 @@ def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[Endin
         ending if ending.id in needed else replace(ending, is_noticed=False)
         for ending in endings_among(core, records, names)
     ]
-    endings += [*consent_endings(core, member), *_recognitions(core)]
+    endings += [*_governing_endings(core), *consent_endings(core, member), *_recognitions(core)]
     if core.home is not None:
         home = Home(core.home)
         endings += token_endings(home, member) if core in core.coalitions.present()[:1] else ()
@@ -94,11 +98,10 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
 
     A credential counts after its end, too. A short one counts only when it is due, or an alert would begin at once.
     """
-    own = [record for record in core.holdings.every(Credential) if record.member == core.identity.member]
-    kinds = {record.id.hex(): record.body.subject_kind for record in own}
+    kinds = {record.id.hex(): record.body.subject_kind for record in core.holdings.every(Credential)}
     ignored = let_end(Home(core.home)) if core.home is not None else frozenset[str]()
     ends: dict[str, int] = dict.fromkeys(_SUBJECT_KINDS, 0)
-    for ending in endings_among(core, own):
+    for ending in (ending for ending in _governing_endings(core) if ending.id in kinds):
         is_counted = ending.is_due(now) or ending.ends - ending.began >= 4 * MADE_TO_END_S
         if is_counted and ending.is_noticed and ending.id not in ignored:
             ends[kinds[ending.id]] = min(ends[kinds[ending.id]] or ending.ends, ending.ends)
@@ -106,6 +109,21 @@ def credential_ends(core: CoalitionCore, now: int) -> dict[str, int]:
 
 
 # Records
+
+_kept_endings: Final[WeakKeyDictionary[CoalitionCore, tuple[object, list[Ending]]]] = WeakKeyDictionary()
+
+
+def _governing_endings(core: CoalitionCore) -> list[Ending]:
+    """Those of the own governance records. They are kept for a minute, or until a coalition gets a record.
+
+    A coalition has thousands of credentials after some years, and the status is asked for often.
+    """
+    stamp = core.clock.now() // 60, [len(other.holdings.state) for other in core.coalitions]
+    if core not in _kept_endings or _kept_endings[core][0] != stamp:
+        records = (record for form in GOVERNING for record in core.holdings.every(form))
+        own = (record for record in records if record.member == core.identity.member)
+        _kept_endings[core] = stamp, endings_among(core, own)
+    return _kept_endings[core][1]
 
 
 def endings_among(
@@ -116,18 +134,17 @@ def endings_among(
     for record in {record.id: record for record in records if end_of(core, record)}.values():
         groups[record.member, record.header.kind, _terms(record)].append(record)
     lasts = [(last, group) for group in groups.values() if (last := _last_of(core, group)) is not None]
-    continued = _continued(core, [last for last, _ in lasts])
+    standing, keys = [last for last, _ in lasts], cache(partial(_revoked_keys, core))
+    continued = _continued(core, standing)
     newest = {_series(last): last.id for last, _ in sorted(lasts, key=lambda pair: _order(pair[0]))}
     endings: list[Ending] = []
     for last, group in lasts:
         ending = _ending(core, last, names or {})
         if last.id in continued or ending.is_made_to_end:
             continue
-        if is_statement(last, 0) and _is_reviewed_again(
-            core, last, [other for other, _ in lasts], names or {}
-        ):
+        if is_statement(last, 0) and _is_reviewed_again(core, last, standing, names or {}):
             continue
-        if _was_ended_on_purpose(core, last, group):
+        if _was_ended_on_purpose(core, last, group, keys() if ending.ends <= core.clock.now() else {}):
             if ending.ends <= core.clock.now():
                 continue
             ending = replace(ending, obstacle="its successor was revoked. Sign a new one, or let it end")
@@ -224,30 +241,39 @@ def _is_reviewed_again(
     return bool(in_use) and in_use <= {subject for other in later for subject in other.header.subject}
 
 
-def _was_ended_on_purpose(core: CoalitionCore, last: AnyRecord, group: Sequence[AnyRecord]) -> bool:
+def _was_ended_on_purpose(
+    core: CoalitionCore, last: AnyRecord, group: Sequence[AnyRecord], keys: _Revocations
+) -> bool:
     """Whether a successor was revoked, or another record of the holder after this one had ended.
 
     Nobody revokes what has ended. So renewing it would be a way around that revocation, also from another coalition.
     """
     if is_a(last, Offer):
         return False
-    end, order = end_of(core, last), _order(last)
-    others = [(core, record) for record in group]
-    if is_a(last, Credential) and end <= core.clock.now():
-        others += [(other, record) for other in core.coalitions for record in _of_key(other, last)]
-    for holder, other in others:
-        if state_of(holder, other) != "revoked":
-            continue
-        if holder is core and _order(other) > order:
-            return True
-        if any(record.header.at >= end for record in holder.holdings.adverse_about({other.id})):
-            return True
-    return False
+    revoked = {_order(other): at for other in group if (at := _revoked_at(core, other))}
+    if any(order > _order(last) for order in revoked):
+        return True
+    latest = max(revoked.values(), default=0)
+    if is_a(last, Credential):
+        latest = max(latest, keys.get((last.body.key, realm_under(last.body)), 0))
+    return latest >= end_of(core, last)
 
 
-def _of_key(core: CoalitionCore, like: VerifiedRecord[Credential]) -> Iterator[VerifiedRecord[Credential]]:
-    same_key = (record for record in core.holdings.every(Credential) if record.body.key == like.body.key)
-    return (record for record in same_key if realm_under(record.body) == realm_under(like.body))
+def _revoked_at(core: CoalitionCore, record: AnyRecord) -> int:
+    """The time of a record's last revocation; 0 if it has none."""
+    adverse = core.holdings.adverse_about({record.id})
+    is_revoked = bool(adverse) and state_of(core, record) == "revoked"
+    return max(revocation.header.at for revocation in adverse) if is_revoked else 0
+
+
+def _revoked_keys(core: CoalitionCore) -> _Revocations:
+    times: _Revocations = {}
+    for other in core.coalitions:
+        for record in other.holdings.every(Credential):
+            if at := _revoked_at(other, record):
+                holder = record.body.key, realm_under(record.body)
+                times[holder] = max(at, times.get(holder, 0))
+    return times
 
 
 def _ending(core: CoalitionCore, record: AnyRecord, names: dict[bytes, str]) -> Ending:

@@ -125,6 +125,8 @@ def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
             "the node was restored from a backup, and nobody has confirmed that",
             core.restored.command,
         )
+    if core.home is None:
+        return
     with suppress(OSError):
         place = core.store.path.parent
         free = shutil.disk_usage(place).free

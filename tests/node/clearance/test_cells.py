@@ -75,7 +75,8 @@ def clinic():
 def test_each_condition_and_each_use_has_its_cells():
     # This clinic has no answers. tests/node/pooling tries that condition.
     # The scene `applied_lists_are_current` makes both conditions on lists false.
-    without_scene = {"answer_is_for_its_asker", "named_lists_are_current"}
+    # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
+    without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
     assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == without_scene
     assert set(get_args(Use)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())

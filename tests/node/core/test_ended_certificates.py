@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import trio
 
 from comity.attestation.authority.signing import SigningKey
 from comity.node.clock import DAY_S, SystemClock
@@ -17,7 +16,6 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peer_requests import answer_peer
 from comity.node.home.home import Home
-from comity.node.telemetry.metrics_at_scrape import FRESH_S
 from comity.protocol.exchange.frames import (
     Answer,
     FeedFrame,
@@ -107,7 +105,8 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
         assert south["cure"] == "comity renew"
 
 
-async def test_a_renewed_certificate_counts_without_a_restart(place: Path) -> None:
+async def test_a_renewed_certificate_counts_without_a_restart(place: Path, monkeypatch) -> None:
+    monkeypatch.setattr("comity.node.telemetry.metrics_at_scrape.FRESH_S", 0)
     home = found(place, (NORTH,))[NORTH]
     clock = MovedClock()
     clock.ahead = 340 * DAY_S
@@ -123,7 +122,6 @@ async def test_a_renewed_certificate_counts_without_a_restart(place: Path) -> No
         renewed = sign(read_coalition(home.coalition), home, clock.now())
         record = max(renewed.of_kind("node_certificate"), key=lambda record: record.header.number)
         await house.ask(lambda client: client.submit_record(record.encoded()), "operator")
-        await trio.sleep(FRESH_S)
         problem, later = await told()
         assert problem == ""
         assert left < 30 * DAY_S < later

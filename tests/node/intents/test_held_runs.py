@@ -383,4 +383,4 @@ def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew(
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
     service = SimpleNamespace(core=core, connected=frozenset, connected_nodes=frozenset, read_to_end={})
-    assert metrics_at_scrape._standing(service).oldest_s == 700
+    assert metrics_at_scrape._standing(service, {}).oldest_s == 700
