@@ -120,6 +120,7 @@ EXPORTS = [
     ("make", "files", 6),
     ("agent_makes", "people", "whole row"),
     ("preview",),
+    ("renew",),
     ("back_up",),
     ("change_rules", Rules(closed="hasty")),
     *(

@@ -87,7 +87,7 @@ def test_the_own_credential_lasts_as_long_as_the_certificate_also_after_a_renewa
 def test_a_stopped_node_is_renewed_after_its_end(here, north, clock):
     north.stop()
     clock.day = 500
-    assert "comity renew" in north.says("node", "start", status=2)
+    assert "comity renew" in north.says("node", "doctor", status=1)
     assert {row["kind"] for row in renewed(north).values()} == {"certificate", "credential"}
     assert renewed(north) == {}
     here.start(north)
@@ -197,6 +197,23 @@ def test_a_renewal_by_a_clock_that_was_ahead_does_no_harm(here, north, clock):
     assert north.make("table")
     clock.day = 350
     assert len(renewed(north)) == 2
+
+
+def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north, clock, tmp_path):
+    institute = here.member(INSTITUTE)
+    here.found("study", [north, institute], policy({"*/shared": "shared", "*/result": "shared"}))
+    clock.day, study = 350, ("--coalition", "study")
+    permitted = north.step("shared")
+    assert len(renewed(north)) == 2
+    renewed(institute)
+    north.work(permitted)
+    clock.day = 400
+    institute.make("result", f"{NORTH}/shared")
+    institute.comity("lineage", "export", "result", "--out", tmp_path / "bundle")
+    institute.comity("coalition", "roots", "--out", tmp_path / "roots")
+    comity("verify", tmp_path / "bundle", "--roots", tmp_path / "roots")
+    north.comity("audit", "--since", "2020-01-01", "--out", tmp_path / "report", *study)
+    comity("verify", tmp_path / "report", "--require", "enforced,whole")
 
 
 def test_a_named_credential_stands_for_its_renewal(north, clock):

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from deltalake import DeltaTable
 
+from comity.node.client import NodeClient
 from command_line import comity
 from file_contents import holding, text_of
 from following.deployment import OWN, STUDY, Deployment, Run
@@ -522,6 +523,16 @@ class Operations:
         self.at.restore(file)
         self.is_calm, self.was_restored, self.made, self.has_preview = False, True, {}, False
         self.done["restore"] += 1
+
+    def renew(self):
+        """The node goes on under a new certificate and credential."""
+        readers = [
+            NodeClient.of_home(self.place / "clinic", "reader").within(name) for name in self.at.coalitions
+        ]
+        ids = [e.id for reader in readers for e in reader.endings() if e.is_default and e.kind != "consent"]
+        answer = self.at.comity("renew", *ids, "--yes", status=None)
+        self.oracle.expect(ids and answer.status == 0, "plain work fails", "a renewal", answer)
+        self.done["renew"] += 1
 
     def settle(self):
         """The operator does again what a restore may have undone, and confirms the rest."""
