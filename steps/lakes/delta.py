@@ -20,8 +20,8 @@ from comity.steps.tables.formats import unwritable
 from comity.steps.tables.parquet_reader import ParquetReader, microsecond_options
 
 LOG: Final = "_delta_log"
-VERSION_MIN: Final = (1, 6, 6)
-"""Earlier releases of `deltalake` cannot read deletion vectors. Those before 1.2 misname the files of partitions."""
+VERSION_MIN: Final = (1, 7)
+"""Earlier releases of `deltalake` read mapped columns as empty. Those before 1.2 misname the files of partitions."""
 _ACTIONS: Final = re.compile(rf"{LOG}/(\d{{20}}|_sidecars/).*\.(json|parquet)")
 _FIRST_NAMES: Final = "_comity/first_names.json"
 _RANDOM_NAME: Final = re.compile(r"col-[0-9a-f-]{36}")

@@ -44,10 +44,11 @@ CONTRACTS = {
     "pooling": ["tests/steps/pooling"],
     "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark"],
 }
+PROTOBUF = [line for line in RANGES if line.startswith("protobuf")]
 CHOICES = {
-    # dbt 1.9 asks for an older protobuf than the extra `node`. The tests need both in one environment.
-    "lowest": (["--resolution", "lowest-direct"], [line for line in RANGES if line.startswith("protobuf")]),
-    "newest": ([], [*RANGES, "pyiceberg[pyiceberg-core,sql-sqlite]"]),
+    # dbt 1.9 asks for an older protobuf than the extra `node`, and the newest gRPC for a newer one.
+    "lowest": (["--resolution", "lowest-direct", "grpcio-health-checking>=1.71"], PROTOBUF),
+    "newest": ([], [*sorted(set(RANGES).difference(PROTOBUF)), "pyiceberg[pyiceberg-core,sql-sqlite]"]),
     # dbt runs without its experimental parser, whose installation needs more than a package index.
     "dbt": ([], ["dbt-core", "dbt-core-experimental-parser; python_version < '3'"]),
 }

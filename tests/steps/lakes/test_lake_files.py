@@ -290,7 +290,9 @@ def test_pruning_spares_the_files_of_another_table(node, table_in):
     clone.write(visits())
     (file,) = stored.files()
     if stored.format == "iceberg":
-        clone.load().add_files([str(file)], check_duplicate_files=False)
+        (task,) = stored.load().scan().plan_files()
+        with clone.load().transaction() as change:
+            change.update_snapshot().fast_append().append_data_file(task.file).commit()
     else:
         clone.commit({"add": stored.last("add") | {"path": f"file:{file}"}})
     stored.write(blank(2), "overwrite")

@@ -226,10 +226,10 @@ def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypa
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
 def test_an_older_deltalake_is_refused_before_anything_changes(node, stored, monkeypatch):
-    monkeypatch.setattr(deltalake, "__version__", "1.6.3")
+    monkeypatch.setattr(deltalake, "__version__", "1.6.6")
     for _ in ("without a table", "with a table"):
-        with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.6\.6'"):
+        with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.7'"):
             write(node, stored, None)
         stored.write(visits(1), "overwrite")
-    assert ("deltalake 1.6.3 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
-    assert '"deltalake>=1.6.6,' in Path(__file__).parents[3].joinpath("pyproject.toml").read_text()
+    assert ("deltalake 1.6.6 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
+    assert '"deltalake>=1.7,' in Path(__file__).parents[3].joinpath("pyproject.toml").read_text()
