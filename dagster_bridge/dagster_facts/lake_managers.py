@@ -102,7 +102,9 @@ def mode_of(manager: Any, context: Any) -> Mode:
         new_schema = bool(early.get("overwrite_schema") or config.get("overwrite_schema"))
     else:
         mode, options = _plain(early.get("mode") or manager.mode), _entries(early.get("delta_write_options"))
-        new_schema = _plain(manager.schema_mode or options.get("schema_mode")) == "overwrite"
+        new_schema = (
+            _plain(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
+        )
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode
     keeps_rows = mode not in (None, "overwrite")

@@ -45,9 +45,11 @@ CONTRACTS = {
     "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark"],
 }
 PROTOBUF = [line for line in RANGES if line.startswith("protobuf")]
+LOWEST_TOOLS = ("grpcio-health-checking>=1.71", "moto>=5.2", "dagster-polars>=0.27.12")
+"""The newest gRPC needs a newer protobuf. The tests need moto's chunked uploads, and Polars' `schema_mode`."""
 CHOICES = {
-    # dbt 1.9 asks for an older protobuf than the extra `node`, and the newest gRPC for a newer one.
-    "lowest": (["--resolution", "lowest-direct", "grpcio-health-checking>=1.71"], PROTOBUF),
+    # dbt 1.9 asks for an older protobuf than the extra `node`.
+    "lowest": (["--resolution", "lowest-direct", *LOWEST_TOOLS], PROTOBUF),
     "newest": ([], [*sorted(set(RANGES).difference(PROTOBUF)), "pyiceberg[pyiceberg-core,sql-sqlite]"]),
     # dbt runs without its experimental parser, whose installation needs more than a package index.
     "dbt": ([], ["dbt-core", "dbt-core-experimental-parser; python_version < '3'"]),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import sqlite3
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from typing import Any, Final
 
 import pytest
@@ -53,8 +53,7 @@ def quick_databases() -> Iterator[None]:
 
 @contextmanager
 def _events(storage: events_in_memory.InMemoryEventLogStorage) -> Iterator[db.Connection]:
-    # Dagster 1.12.0 has no lock.
-    with getattr(storage, "_db_lock", nullcontext()), storage._engine.begin() as connection:
+    with storage._db_lock, storage._engine.begin() as connection:
         yield connection
 
 
