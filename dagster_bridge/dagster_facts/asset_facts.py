@@ -93,6 +93,28 @@ def parents_read(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.Ass
     }
 
 
+def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    """Whether an asset is declared as a view of its parents. Earlier releases of Dagster have no such assets."""
+    return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
+
+
+def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:
+    """Raise `ConfigError` if some work reads a virtual asset that no step makes, and does not name its sources."""
+    # The graph of a job has only the job's assets and their parents.
+    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    for key in read:
+        if not is_virtual(whole, key):
+            continue
+        if whole.get(key).is_materializable:
+            continue
+        sources = whole.get_non_virtual_ancestor_keys(key)
+        if unnamed := sorted(source.to_user_string() for source in sources if source not in read):
+            raise ConfigError(
+                f"{where} reads {key.to_user_string()}, a virtual asset without a function, so its record would lack"
+                f" the data behind that view: add {', '.join(unnamed)} to its deps"
+            )
+
+
 def outputs_made(
     where: str,
     graph: AssetGraph,
@@ -150,14 +172,16 @@ def inputs_read(
     graph: AssetGraph,
     instance: dg.DagsterInstance,
     outputs: tuple[dg.AssetKey, ...],
-    read: Iterable[dg.AssetKey],
+    read: Collection[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputForm, ...]:
     """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
 
     Raises:
-        ConfigError: the unit reads more slots than one intent can hold.
+        ConfigError: the unit reads more slots than one intent can hold, or a view whose sources it does not name.
     """
+    if outputs:
+        _require_sources_named(where, graph, read)
     slots: set[tuple[str, str]] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
         for key in read:

@@ -168,21 +168,30 @@ def location_of(run: dg.DagsterRun) -> str:
     return origin.repository_origin.code_location_origin.location_name if origin is not None else ""
 
 
-def check_of_result(
-    context: StepExecutionContext, result: dg.AssetCheckResult
-) -> tuple[dg.AssetKey, str, bool]:
-    """Return the asset and the name of the check behind a result, and whether the check blocks downstream assets.
+def evaluation_of(context: StepExecutionContext, result: dg.AssetCheckResult) -> dg.AssetCheckEvaluation:
+    """Return a result with the asset and the name of its check, whether the run selects that check or not.
 
     Raises:
-        dagster.DagsterInvariantViolationError: the result belongs to no check of this step. Dagster raises the same.
+        dagster.DagsterInvariantViolationError: the result belongs to no check of this step's definition.
     """
-    assets_def = context.assets_def
+    specs = _check_specs(context)
     named: dict[dg.AssetKey, set[str]] = {}
-    for key in assets_def.check_keys if assets_def is not None else ():
+    for key in specs:
         named.setdefault(key.asset_key, set()).add(key.name)
     check = result.resolve_target_check_key(named)
-    spec = assets_def.get_spec_for_check_key(check) if assets_def is not None else None
-    return check.asset_key, check.name, spec is not None and spec.blocking
+    return dg.AssetCheckEvaluation(check.asset_key, check.name, result.passed, severity=result.severity)
+
+
+def is_blocking(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+    """Whether an evaluation, or the definition of its check, says that the check blocks downstream assets."""
+    spec = _check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
+    return bool(evaluation.blocking) or (spec is not None and spec.blocking)
+
+
+def _check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg.AssetCheckSpec]:
+    assets_def = context.assets_def
+    specs = assets_def.node_check_specs_by_output_name.values() if assets_def is not None else ()
+    return {spec.key: spec for spec in specs}
 
 
 def drop_attached(context: StepExecutionContext) -> list[str]:
@@ -453,6 +462,8 @@ def place_step_gates(stores: Stores) -> None:
     def report(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
         context = reporting.get_step_execution_context()
         gate = gate_of(context.op_def)
+        if isinstance(event, dg.AssetCheckEvaluation):
+            gate = gate or _observation_gate_of(context.op_def)
         report(reporting, event if gate is None else gate.reported(context, event))
 
     @_around(StepExecutionContext, FAILING)
@@ -522,6 +533,15 @@ def place_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
     """Put a gate before the function that observes a source asset."""
     if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_MARK):
         source.observe_fn = _gated(source.observe_fn, gate)
+
+
+def _observation_gate_of(op: dg.OpDefinition) -> ComputeGate | None:
+    """The gate of a source asset, if Dagster has made this op around the function that observes it."""
+    function = function_of(op)
+    if getattr(function, "__module__", "") != dg.SourceAsset.__module__:
+        return None
+    enclosed = inspect.getclosurevars(function).nonlocals
+    return cast("ComputeGate | None", getattr(enclosed.get("observe_fn"), _GATE_MARK, None))
 
 
 def _gated_compute(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:

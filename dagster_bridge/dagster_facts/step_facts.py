@@ -170,6 +170,11 @@ def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str,
     return tuple(str(partition) for partition in dg.OpExecutionContext(context).partition_keys)
 
 
+def partition_of(evaluation: dg.AssetCheckEvaluation) -> str:
+    """The partition that an evaluation names; empty if it names none. Earlier releases of Dagster lack the field."""
+    return str(getattr(evaluation, "partition", None) or "")
+
+
 def named_inputs(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
     """The assets of others that this very op names as inputs; with `loaded`, those that Dagster loads."""
     outputs = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()

@@ -51,7 +51,7 @@ _NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "resolve_output_to_origin_op_def": 2,
     },
     "dagster:OutputContext": {"consume_logged_metadata": 1},
-    "dagster:AssetsDefinition": {"node_def": _READ, "get_spec_for_check_key": _READ},
+    "dagster:AssetsDefinition": {"node_def": _READ, "node_check_specs_by_output_name": _READ},
     "dagster:AssetCheckResult": {"resolve_target_check_key": _READ},
     "dagster._core.execution.context.system:StepExecutionContext": {
         "assets_def": _READ,

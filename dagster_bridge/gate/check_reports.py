@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -10,15 +11,20 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
-    check_of_result,
+    evaluation_of,
+    is_blocking,
 )
-from comity.dagster_bridge.dagster_facts.step_facts import name_in
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, partition_of, partitions_of
 from comity.node.client import CheckForm, NodeClient, NodeError
 from comity.steps.course.errors import unavailable
 from comity.steps.tables.formats import unwritable
 
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""
+_CURE: Final = (
+    "Return an AssetCheckResult from an @asset_check that loads the asset, or whose asset names its location in"
+    " comity/data. To block a version by hand, run `comity invalidate`."
+)
 
 
 @dataclass(slots=True)
@@ -38,32 +44,35 @@ class CheckReports:
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
     """By asset: the first blocking check among the waiting results that has failed with severity `ERROR`."""
 
-    def look(self, context: StepExecutionContext, result: object) -> None:
-        """Take the check results from a result of the step's function.
+    def take(self, context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+        """Take the result of a check. Returns False if it is about no version that this op has verified or writes.
 
-        A result for an asset that this step makes is about its new versions, and waits until one is written. A result
+        A result for an asset that this op makes is about its new versions, and waits until one is written. A result
         for another asset is reported at once for each version that the step has read or written.
         If a waiting check blocks and has failed with severity `ERROR`, `require_none_bars` raises for its asset.
 
         Raises:
             NodeUnavailable: the node does not record a failed check. For a passed check, that is only a warning.
         """
-        for check_result in _results_in(result):
-            try:
-                key, check, is_blocking = check_of_result(context, check_result)
-            except DagsterInvariantViolationError:
-                # The check was not selected. Dagster raises an error, or only logs it.
-                continue
-            only_warns, asset = check_result.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
-            name, passed = check[:CHECK_NAME_MAX], check_result.passed
-            form = CheckForm(asset, "", name, passed, severity="warn" if only_warns else "error")
-            versions = self._checked_versions(asset)
-            if not versions:
-                self._waiting.append(form)
-                if is_blocking and not passed and not only_warns:
-                    self._failed_blocking.setdefault(asset, form.check)
-            for partition, version in versions:
-                self._report(context, replace(form, partition=partition, actuation=version))
+        key, passed = evaluation.asset_key, evaluation.passed
+        only_warns, asset = evaluation.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
+        name, named = evaluation.check_name[:CHECK_NAME_MAX], partition_of(evaluation)
+        form = CheckForm(asset, "", name, passed, named, severity="warn" if only_warns else "error")
+        if _is_of_earlier_version(context, evaluation):
+            return False
+        is_new = asset in self.makes and named in ("", *partitions_of(context, key))
+        versions = self._checked_versions(form, is_new=is_new)
+        for partition, version in versions:
+            self._report(context, replace(form, partition=partition, actuation=version))
+        if versions:
+            return True
+        if not is_new or not _is_for_own_output(context, evaluation):
+            return False
+        self._waiting.append(form)
+        has_failed = not passed and not only_warns
+        if has_failed and is_blocking(context, evaluation):
+            self._failed_blocking.setdefault(asset, form.check)
+        return True
 
     def require_none_bars(self, asset: str) -> None:
         """Raise `UnwritableError` if a blocking check has failed for the version that is about to be promoted."""
@@ -74,15 +83,14 @@ class CheckReports:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
         self.written[asset, partition] = version
         for form in self._waiting:
-            if form.asset == asset:
+            if form.asset == asset and form.partition in ("", partition):
                 self._report(None, replace(form, partition=partition, actuation=version))
 
-    def _checked_versions(self, asset: str) -> list[tuple[str, str]]:
-        """The partition and the record's id of each version that a check of this asset is about."""
-        versions = self.written if asset in self.makes else {**self.reads, **self.written}
-        return sorted(
-            (partition, version) for (name, partition), version in versions.items() if name == asset
-        )
+    def _checked_versions(self, form: CheckForm, *, is_new: bool) -> list[tuple[str, str]]:
+        """The partition and the record's id of each version that a result is about."""
+        versions = self.written if is_new else {**self.reads, **self.written}
+        of_asset = ((part, version) for (name, part), version in versions.items() if name == form.asset)
+        return sorted((part, version) for part, version in of_asset if form.partition in ("", part))
 
     def _report(self, context: StepExecutionContext | None, form: CheckForm) -> None:
         """Send a result to the node. If the node does not record it, only a failed check stops the step."""
@@ -97,9 +105,51 @@ class CheckReports:
                 context.log.warning("Comity: that %s passed is not recorded: %s", form.check, exc)
 
 
-def _results_in(result: object) -> tuple[dg.AssetCheckResult, ...]:
-    if isinstance(result, dg.AssetCheckResult):
-        return (result,)
-    if isinstance(result, dg.MaterializeResult):
-        return tuple(result.check_results or ())
-    return ()
+def evaluations_in(context: StepExecutionContext, result: object) -> Iterator[dg.AssetCheckEvaluation]:
+    """The results of checks in anything that a function yields, returns or logs."""
+    if isinstance(result, dg.AssetCheckEvaluation):
+        yield result
+    elif isinstance(result, (dg.MaterializeResult, dg.ObserveResult)):
+        for check_result in result.check_results or ():
+            yield from evaluations_in(context, check_result)
+    elif isinstance(result, dg.AssetCheckResult):
+        try:
+            yield evaluation_of(context, result)
+        except DagsterInvariantViolationError:
+            # Dagster raises the same error, except for an observable source asset: there it drops the result.
+            context.log.warning(
+                "Comity: the step declares no check for a result, so it does not count. %s", _CURE
+            )
+
+
+def say_not_counted(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> None:
+    """Say in the step's log that a result is not recorded. For a failed check, that is a warning."""
+    say = context.log.info if evaluation.passed else context.log.warning
+    say(
+        "Comity: the check %s of %s has %s, and does not count: this step has neither verified nor written the version"
+        " that was checked. %s",
+        evaluation.check_name,
+        evaluation.asset_key.to_user_string(),
+        "passed" if evaluation.passed else "failed",
+        _CURE,
+    )
+
+
+def _is_of_earlier_version(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+    """Whether an evaluation names a materialization, and Dagster knows a newer one."""
+    target, partition = evaluation.target_materialization_data, partition_of(evaluation)
+    if target is None:
+        return False
+    newer = dg.AssetRecordsFilter(
+        evaluation.asset_key,
+        asset_partitions=[partition] if partition else None,
+        after_storage_id=target.storage_id,
+    )
+    return bool(context.instance.fetch_materializations(newer, limit=1).records)
+
+
+def _is_for_own_output(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+    """Whether a result can be about a version that this very op is yet to write."""
+    if evaluation.target_materialization_data is not None:
+        return False
+    return any(output.properties.asset_key == evaluation.asset_key for output in context.step.step_outputs)

@@ -73,6 +73,9 @@ class TableOutput(EngineOutput):
             self._context, self._key, place_digest(next(iter(contents.values())).dataset), "its engine"
         )
         for permitted in self.permitted:
-            if contents[permitted.partition].bound_by == "nothing" and not permitted.unbound:
+            if contents[permitted.partition].bound_by != "nothing":
+                continue
+            step.require_no_view(permitted, self._context, self._output_name)
+            if not permitted.unbound:
                 step.require_recordable(permitted, self._context, self._output_name)
         return contents

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
+from comity.dagster_bridge.dagster_facts.asset_facts import is_virtual
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import copied_from, newest_value, place_of_output
 from comity.dagster_bridge.dagster_facts.returned_values import origins_of
@@ -133,6 +134,7 @@ class GovernedStep(Course):
             return
         # A step without outputs under a permit, such as a check, has governed inputs too.
         self._verify_unloaded_inputs(context)
+        self._verify_observed(context)
         if self.has_permit:
             require_sealed_between_ops(context, self.answer)
             if self.withholds or self.answer.sealed:
@@ -217,8 +219,9 @@ class GovernedStep(Course):
         """Raise `WriteRefused` for an output without a digest, if a policy may cover it or an asset before its step.
 
         Nobody could verify such data. They still pass with `unbound_writes="allow"`, and with `"recorded"` if the
-        node's record can say that it has no digest.
+        node's record can say that it has no digest. A virtual asset never passes.
         """
+        self.require_no_view(output, context, output_name)
         writes = self.unbound.writes
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
             return
@@ -227,6 +230,20 @@ class GovernedStep(Course):
                 f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data are"
                 f" stored, so nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it"
                 " with govern(defs, unbound_writes='allow')",
+                [TermForm("output_not_bound", {"asset": output.asset})],
+                self.answer,
+            )
+
+    def require_no_view(
+        self, output: PermittedOutput, context: StepExecutionContext, output_name: str
+    ) -> None:
+        """Raise `WriteRefused` if an output without a digest is a virtual asset."""
+        key = context.step.step_output_named(output_name).properties.asset_key
+        if key is not None and is_virtual(context.job_def.asset_layer.asset_graph, key):
+            raise WriteRefused(
+                f"{output.asset} is a virtual asset, and would have no content hash. A view changes with its sources,"
+                " so later records would name versions that their steps did not read. Return its table, or name the"
+                f" view with comity.Table in the asset's metadata ({DATA})",
                 [TermForm("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
@@ -536,17 +553,7 @@ class GovernedStep(Course):
         to_verify = (name for name in keys if name in unread and self.verifies(name))
         places = {name: self.data_place(context, keys[name]) for name in to_verify}
         for name, place in places.items():
-            if place is None or self.unbound.reads == "allow":
-                continue
-            partitions = sorted(self.partitions_read(name))
-            if isinstance(place, Table):
-                EngineInput(self, self.tables, context, keys[name]).verify(partitions)
-                continue
-            try:
-                for partition in partitions:
-                    self.read(KeptInput(name, partial(declared_content, place)), partition)
-            except FileNotFoundError as exc:
-                raise missing(f"{name} is not in its declared place: {exc}", name) from exc
+            self._verify_in_place(context, keys[name], place)
         self.not_verified = frozenset(places) - {asset for asset, _ in self.reads}
         if self.not_verified and self.unbound.reads == "refuse":
             names = sorted(self.not_verified)
@@ -556,3 +563,32 @@ class GovernedStep(Course):
                 [TermForm("input_not_bound", {"asset": name}) for name in names],
                 self.answer,
             )
+
+    def _verify_observed(self, context: StepExecutionContext) -> None:
+        """Verify the governed assets that this step observes and checks, so that the checks count for their versions.
+
+        Data that no record vouches for may still be observed. Their checks then do not count.
+        """
+        assets_def = context.assets_def
+        if assets_def is None or not assets_def.is_observable:
+            return
+        for key in {check.asset_key for check in assets_def.check_keys} & assets_def.keys:
+            if self.verifies(name_in(context, key)):
+                with suppress(StepError):
+                    self._verify_in_place(context, key, self.data_place(context, key))
+
+    def _verify_in_place(
+        self, context: StepExecutionContext, key: dg.AssetKey, place: DataPlace | None
+    ) -> None:
+        if place is None or self.unbound.reads == "allow":
+            return
+        name = name_in(context, key)
+        partitions = sorted(self.partitions_read(name))
+        if isinstance(place, Table):
+            EngineInput(self, self.tables, context, key).verify(partitions)
+            return
+        try:
+            for partition in partitions:
+                self.read(KeptInput(name, partial(declared_content, place)), partition)
+        except FileNotFoundError as exc:
+            raise missing(f"{name} is not in its declared place: {exc}", name) from exc

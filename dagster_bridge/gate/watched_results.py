@@ -9,10 +9,13 @@ from typing import Any, Final
 
 import dagster as dg
 
+from comity.dagster_bridge.dagster_facts.asset_facts import names_concerned
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
+from comity.dagster_bridge.gate.check_reports import evaluations_in, say_not_counted
 from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import WriteRefused
@@ -44,11 +47,25 @@ class WatchedResults:
         """
         self._require_no_reserved_metadata(result)
         step = self.step
-        if step is not None:
-            step.checks.look(self.context, result)
+        for evaluation in evaluations_in(self.context, result):
+            self._take(evaluation)
         if isinstance(result, dg.AssetMaterialization):
             self._require_ungoverned(result.asset_key)
         return step.passed_on(result) if step is not None and (step.has_permit or step.has_sealed) else result
+
+    def _take(self, evaluation: dg.AssetCheckEvaluation) -> None:
+        """Report the result of a check. If it cannot count for an asset that may be governed, say so in the log."""
+        if self.step is not None and self.step.checks.take(self.context, evaluation):
+            return
+        if in_test() or (self.step is None and evaluation.passed):
+            return
+        graph, key = self.context.job_def.asset_layer.asset_graph, evaluation.asset_key
+        # An unreadable list rules nothing out.
+        with contextlib.suppress(ConfigError):
+            _, concerned = names_concerned(graph, [key] if graph.has(key) else [], [key])
+            if self.names(concerned) is False:
+                return
+        say_not_counted(self.context, evaluation)
 
     def _require_no_reserved_metadata(self, result: object) -> None:
         untyped: Any = result

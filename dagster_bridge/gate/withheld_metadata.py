@@ -12,6 +12,8 @@ from typing import Any, TypeAlias, cast
 
 import dagster as dg
 
+from comity.dagster_bridge.dagster_facts.step_facts import partition_of
+
 StrippedResult: TypeAlias = tuple[object, int]
 """A result with its value alone, and how many entries were taken out."""
 
@@ -44,6 +46,8 @@ def without_metadata(result: object) -> StrippedResult:
     if isinstance(result, dg.AssetCheckResult):
         return _bare_check(original)
     if isinstance(result, dg.AssetCheckEvaluation):
+        # Earlier releases of Dagster take no partition.
+        partition: dict[str, Any] = {"partition": original.partition} if partition_of(original) else {}
         bare = dg.AssetCheckEvaluation(
             asset_key=original.asset_key,
             check_name=original.check_name,
@@ -52,6 +56,7 @@ def without_metadata(result: object) -> StrippedResult:
             target_materialization_data=original.target_materialization_data,
             severity=original.severity,
             blocking=original.blocking,
+            **partition,
         )
         return bare, _count_entries(original.metadata, original.description)
     if isinstance(result, dg.ExpectationResult):

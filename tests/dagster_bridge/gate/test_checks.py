@@ -11,10 +11,10 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from comity.dagster_bridge import GovernedFilesIOManager
+from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import CheckForm, StepAnswer, StepForm
 from dagster_runs import failure, materialize
-from fake_node import FakeNode, Refusal, execute, ungoverned
+from fake_node import FakeNode, Refusal, execute, restricted, ungoverned
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -206,3 +206,163 @@ def test_what_is_found_in_todays_partition_is_not_said_of_yesterdays(
     assert not materialize(node, released, partition="2026-01-02", resources=resources).success
     assert [(each.partition, each.passed) for each in node.checks] == [("2026-01-01", True)]
     assert [each.partition for each in node.discards] == ["2026-01-02"]
+
+
+# Evaluations and observations
+
+
+def evaluated(**options: Any) -> dg.AssetCheckEvaluation:
+    return dg.AssetCheckEvaluation(dg.AssetKey("released"), "rows_there", **{"passed": False, **options})
+
+
+def not_counted(instance: dg.DagsterInstance, result: dg.ExecuteInProcessResult) -> list[str]:
+    entries = instance.all_logs(result.run_id)
+    return [e.user_message for e in entries if e.level == 30 and "does not count" in e.user_message]
+
+
+def reporting(evaluation: dg.AssetCheckEvaluation, how: str, **options: Any) -> dg.AssetsDefinition:
+    @dg.asset(**options)
+    def released(context) -> Iterator[Any]:
+        if how == "logged":
+            context.log_event(evaluation)
+        elif how == "before":
+            yield evaluation
+        yield dg.Output({key: frame() for key in "ab"} if options else frame())
+        if how == "after":
+            yield evaluation
+
+    return released
+
+
+@pytest.mark.parametrize("how", ["logged", "before", "after"])
+def test_an_evaluation_counts_for_the_new_version(
+    node: FakeNode, resources: dict[str, Any], how: str
+) -> None:
+    assert materialize(node, reporting(evaluated(), how), resources=resources).success
+    assert said(node) == [("released", "", "rows_there", False, "error")]
+
+
+@pytest.mark.parametrize("how", ["logged", "before"])
+def test_a_blocking_evaluation_stops_the_write(node: FakeNode, resources: dict[str, Any], how: str) -> None:
+    result = materialize(node, reporting(evaluated(blocking=True), how), resources=resources)
+    assert failure(result, "released")[1]["comity/causes"][0]["code"] == "check_failed"
+    assert node.actuations == []
+
+
+@pytest.mark.skipif(not hasattr(evaluated(), "partition"), reason="this Dagster has no checks of partitions")
+@pytest.mark.parametrize("how", ["before", "after"])
+def test_an_evaluation_counts_only_for_its_partition(
+    node: FakeNode, resources: dict[str, Any], how: str
+) -> None:
+    node.otherwise = restricted(["time"])
+    days = dg.StaticPartitionsDefinition(["a", "b"])
+    options = {"partitions_def": days, "backfill_policy": dg.BackfillPolicy.single_run()}
+    asset = reporting(evaluated(partition="b", metadata={"row": "secret"}), how, **options)
+    tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
+    result = materialize(node, asset, resources=resources, tags=tags)
+    assert said(node) == [("released", "b", "rows_there", False, "error")]
+    assert [(seen.partition, seen.metadata) for seen in result.get_asset_check_evaluations()] == [("b", {})]
+
+
+@pytest.mark.parametrize("target", ["none", "newest", "earlier"])
+def test_an_evaluation_counts_for_an_input_unless_it_names_an_earlier_version(
+    node: FakeNode, resources: dict[str, Any], target: str
+) -> None:
+    from dagster._core.definitions.asset_checks.asset_check_evaluation import (
+        AssetCheckEvaluationTargetMaterializationData as Target,
+    )
+
+    @dg.asset
+    def reader(context, released: pd.DataFrame) -> pd.DataFrame:
+        (newest,) = context.instance.fetch_materializations(dg.AssetKey("released"), limit=1).records
+        named = Target(storage_id=newest.storage_id - (target == "earlier"), run_id="run", timestamp=1.0)
+        context.log_event(evaluated(target_materialization_data=None if target == "none" else named))
+        return released
+
+    with dg.DagsterInstance.ephemeral() as instance:
+        result = materialize(node, checking()[0], reader, resources=resources, instance=instance)
+        assert (len(node.checks), len(not_counted(instance, result))) == (
+            (0, 1) if target == "earlier" else (1, 0)
+        )
+
+
+def untied(form: str) -> dg.Definitions:
+    """Definitions that report a failed check of `released`, and never see a version of it."""
+
+    @dg.op
+    def looks(context) -> int:
+        context.log_event(evaluated())
+        return 1
+
+    @dg.op
+    def writes(_number: int) -> pd.DataFrame:
+        return frame()
+
+    @dg.observable_source_asset(name="released")
+    def source(context):
+        if form == "source logs":
+            context.log_event(evaluated())
+        return dg.ObserveResult(check_results=[bad(check_name="rows_there")] * (form == "source returns"))
+
+    if form == "op":
+        return dg.Definitions(jobs=[dg.GraphDefinition("run", node_defs=[looks]).to_job()])
+    assets = {
+        "graph": dg.graph_asset(name="released")(lambda: writes(looks())),
+        "check": dg.asset_check(asset="released", name="rows_there")(lambda: bad()),  # noqa: PLW0108  # no options
+        "observation": observing(),
+    }
+    return dg.Definitions(assets=[assets.get(form, source)])
+
+
+def observing(**metadata: str) -> dg.AssetsDefinition:
+    @dg.multi_observable_source_asset(
+        specs=[dg.AssetSpec("released", metadata=metadata)], check_specs=[rows_there()]
+    )
+    def observed() -> Iterator[dg.ObserveResult]:
+        yield dg.ObserveResult(asset_key="released", check_results=[bad()])
+
+    return observed
+
+
+@pytest.mark.parametrize("form", ["op", "graph", "check", "observation", "source logs", "source returns"])
+def test_a_failure_without_a_version_gets_a_warning(node: FakeNode, form: str) -> None:
+    node.governs("released")
+    node.otherwise = execute if form == "graph" else ungoverned if form == "op" else reads_governed
+    defs = govern(untied(form), home=node.home, code_root=node.home, wait_max_s=0.0)
+    with dg.DagsterInstance.ephemeral() as instance:
+        job = defs.resolve_job_def("run") if form == "op" else defs.resolve_implicit_global_asset_job_def()
+        result = job.execute_in_process(instance=instance)
+        (warning,) = not_counted(instance, result)
+    assert "Return an AssetCheckResult from an @asset_check that loads the asset" in warning
+    assert node.checks == []
+
+
+def test_a_failure_of_an_ungoverned_asset_gets_no_warning(node: FakeNode) -> None:
+    node.governs("other")
+    node.otherwise = ungoverned
+    with dg.DagsterInstance.ephemeral() as instance:
+        assert (
+            not_counted(instance, materialize(node, reporting(evaluated(), "logged"), instance=instance))
+            == []
+        )
+
+
+def test_an_observed_check_counts_while_the_declared_file_is_the_recorded_one(
+    node: FakeNode, tmp_path: Path
+) -> None:
+    file = tmp_path / "released.parquet"
+
+    @dg.asset(metadata={"comity/data": str(file)})
+    def released() -> None:
+        frame().to_parquet(file)
+
+    assert materialize(node, released).success
+    node.otherwise = reads_governed
+    observed = observing(**{"comity/data": str(file)})
+    defs = govern(dg.Definitions(assets=[observed]), home=node.home, code_root=node.home, wait_max_s=0.0)
+    job = defs.resolve_implicit_global_asset_job_def()
+    with dg.DagsterInstance.ephemeral() as instance:
+        assert not_counted(instance, job.execute_in_process(instance=instance)) == []
+        frame().head(1).to_parquet(file)
+        assert len(not_counted(instance, job.execute_in_process(instance=instance))) == 1
+    assert said(node) == [("released", "", "rows_there", False, "error")]

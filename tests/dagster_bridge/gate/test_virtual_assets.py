@@ -1,0 +1,84 @@
+"""Virtual assets under a real node: each form works with a true record, or is refused with its reason."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import pytest
+
+from api_calls import solo
+from comity import Table
+from comity.dagster_bridge import govern
+from dagster_runs import failure, materialized, run_beside
+from world import COLUMNS, NEEDED
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+    pytest.mark.skipif(not hasattr(dg.AssetSpec, "is_virtual"), reason="this Dagster has no virtual assets"),
+]
+
+
+def lung(rows: int = 10) -> pd.DataFrame:
+    return pd.DataFrame({name: [1] * rows for name in COLUMNS})
+
+
+def reader(name: str, *deps: str) -> dg.AssetsDefinition:
+    keys = [dg.AssetKey(dep.split("/")) for dep in deps]
+    return dg.asset(key=["plain", name], deps=keys)(lambda: lung())  # noqa: PLW0108  # `rows` is no input
+
+
+def pipeline(database: Path, rows: list[int]) -> list[Any]:
+    @dg.asset
+    def patients() -> pd.DataFrame:
+        with duckdb.connect(database) as connection:
+            connection.register("new", lung(rows[-1]))
+            connection.execute("CREATE OR REPLACE TABLE patients AS FROM new")
+        return lung(rows[-1])
+
+    @dg.asset(is_virtual=True)
+    def released(patients: pd.DataFrame) -> pd.DataFrame:
+        return patients
+
+    @dg.asset(key=["plain", "unseen"], is_virtual=True, deps=[patients])
+    def unseen() -> None: ...
+
+    view = {"comity/data": Table("shown", partial(duckdb.connect, database))}
+
+    @dg.asset(key=["plain", "shown"], is_virtual=True, deps=[patients], metadata=view)
+    def shown() -> None:
+        with duckdb.connect(database) as connection:
+            connection.execute("CREATE OR REPLACE VIEW shown AS FROM patients")
+
+    inner = dg.AssetSpec("inner", deps=[patients], is_virtual=True)
+    card = dg.AssetSpec("card", deps=[inner], is_virtual=True)
+    readers = reader("hiding", "card"), reader("naming", "card", "patients"), reader("late", "plain/shown")
+    return [patients, released, unseen, shown, inner, card, *readers]
+
+
+async def test_no_record_names_other_versions_than_a_view_shows(place: Path) -> None:
+    rows, stored = [10], place / "stored"
+    parts = pipeline(place / "data.duckdb", rows)
+    async with solo(place) as house:
+        govern(dg.Definitions(assets=parts), home=house.home.path, purpose="survival_study", wait_max_s=20.0)
+        run = partial(
+            run_beside, parts, resources={"io_manager": dg.FilesystemIOManager(base_dir=str(stored))}
+        )
+        result = await run()
+        made = materialized(result)
+        assert set(made) == {"patients", "released", "plain/shown", "plain/naming", "plain/late"}
+        assert set(pd.read_pickle(stored / "released").columns) == set(NEEDED)  # noqa: S301  # the test's own file
+        assert made["plain/shown"]["comity/content"] == "bound"
+        assert made["plain/naming"]["comity/inputs_not_bound"] == ["patients"]
+        assert "is a virtual asset, and would have no content hash" in failure(result, "plain__unseen")[0]
+        assert "add patients to its deps" in failure(result, "plain__hiding")[0]
+        # Dagster does not make a view again when its source changes.
+        rows.append(12)
+        result = await run(selection=["patients", "plain/late", "plain/hiding"])
+        assert failure(result, "plain__late")[1]["comity/causes"][0]["code"] == "content_changed"
+        assert "add patients to its deps" in failure(result, "plain__hiding")[0]
