@@ -108,6 +108,7 @@ FILES: Final = (
     ),
     File(r"pooling/.+\.memory(-.+)?", "left out", "lost", "a copy would lack the answers since the backup"),
     File(r"invitations/.+", "left out", "lost", "an invitation ends with its command"),
+    File(r"report-draft/.+", "left out", "lost", "the page writes each report anew"),
     File(r"logs/.+", "left out", "lost"),
     # Keys and secrets. The holder of a backup cannot sign, and cannot call the API.
     File(rf"keys/node{_KEY}", "left out", "anew", new_key="changes"),

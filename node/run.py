@@ -544,12 +544,14 @@ class _Node:
         """The web page for people. It exists even if the settings turn the page off."""
         from comity.node.home.oidc_client import Provider
         from comity.node.page.app import Page
+        from comity.node.page.reports import Reports
         from comity.node.page.sessions import Sessions
 
         config = self.house.config
         sessions = Sessions(trio.current_time, hours=config.page_session_hours)
         provider = Provider(self.house.home.path, config) if config.login_issuer else None
-        return Page(self._shown, self.facts.count_request, config.page_address, sessions, provider)
+        reports = Reports(self.house.home.path)
+        return Page(self._shown, self.facts.count_request, config.page_address, sessions, provider, reports)
 
     def _notifier(self, service: Service) -> Notifier:
         from comity.node.notify.notifications import Notifier

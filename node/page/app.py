@@ -1,7 +1,7 @@
 """The web page for people: its routes, its files, and the loopback port where a browser finds it.
 
 This module has only routes. They show views of the core, and take records that a person has signed with their own key.
-A session of the page signs nothing, and its role grants no authority over decisions.
+A session can have the node sign a report. It signs nothing else, and its role grants no authority over decisions.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from comity.node.page.events import EventStream
 from comity.node.page.login_flow import Logins
 from comity.node.page.overview import Overview
 from comity.node.page.questions import question_routes
+from comity.node.page.reports import Reports
 from comity.node.page.results import result_routes
 from comity.node.page.sessions import Session, Sessions
 from comity.node.pooling.site import Site
@@ -119,6 +120,7 @@ class Page:
         coalitions: by their ids in hex. The node adds those that it joins.
         public: the origin at which a proxy offers the page; empty if only this machine reaches it.
         provider: the organization's OpenID Connect provider; None if only links log in.
+        reports: writes audit reports; None if the page offers none.
         address: the URL of the page while it is served; else empty.
     """
 
@@ -127,6 +129,7 @@ class Page:
     public: str = ""
     sessions: Sessions = field(default_factory=lambda: Sessions(trio.current_time))
     provider: Provider | None = None
+    reports: Reports | None = None
     address: str = ""
     _logins: Logins | None = None
     _overview: Overview = field(default_factory=Overview)
@@ -195,6 +198,7 @@ class Page:
                 _person_routes(shown, self.coalitions, self.sessions),
                 result_routes(shown.service, shown.runners, require_here),
                 question_routes(shown.service, shown.site, require_here),
+                self.reports.routes(named) if self.reports else Operations(),
                 _file_routes(has_provider=self._logins is not None),
             )
             self._applications[named] = application([route for group in groups for route in group.listed])

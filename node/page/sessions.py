@@ -1,7 +1,7 @@
 """Login codes and sessions of the web page. A code works once, and a session ends. No clock, no network.
 
 With a session, a browser can read the page's data, and submit records that a person has signed with their own key. A
-session signs nothing and grants no authority over decisions.
+session signs no record and grants no authority over decisions.
 
 A session has two secrets: a cookie, which scripts cannot read, and a key, which the page keeps in its own origin. A
 browser sends a cookie to every port of a host, so another program on this machine may see the cookie. It never sees the

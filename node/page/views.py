@@ -240,11 +240,13 @@ def codes_in(value: Any) -> dict[str, Json]:
 
 
 def _codes(value: Any) -> Iterable[str]:
-    """Yield every code in a view: of causes, needs and obligations, and the reasons why members gave no vote."""
+    """Yield every code in a view: of causes, needs, obligations, stopped steps, and members who gave no vote."""
     if isinstance(value, Mapping):
         held = cast("Mapping[str, Any]", value)
         if isinstance(held.get("code"), str):
             yield held["code"]
+        if isinstance(held.get("codes"), list):
+            yield from held["codes"]
         if isinstance(held.get("votes"), Mapping):
             yield from (word for word in held["votes"].values() if isinstance(word, str))
         for part in held.values():

@@ -10,6 +10,7 @@ import { lineage } from "./lineage.js";
 import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
 import { overview } from "./overview.js";
 import { questions } from "./questions.js";
+import { report } from "./report.js";
 import { result } from "./result.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
@@ -77,6 +78,7 @@ async function load({ view, rest }) {
   if (view === "overview") return overview(key);
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
+  if (view === "report") return report(state, again);
   if (view === "questions") return questions(rest, state, again);
   if (view === "agents") return agents(rest);
   if (view === "connected") return people();

@@ -68,10 +68,12 @@ export async function get(path, parameters = {}, signal = undefined) {
   return read(await asked(query ? `${path}?${query}` : path, { signal }));
 }
 
-export async function post(path, value) {
-  const headers = { "content-type": "application/json" };
-  return read(await asked(path, { method: "POST", body: JSON.stringify(value), headers }));
-}
+const posted = (path, value) => asked(path, { method: "POST", body: JSON.stringify(value), headers: { "content-type": "application/json" } });
+
+export const post = async (path, value) => read(await posted(path, value));
+
+/** As `post`, for an answer that is a file. */
+export const file = async (path, value) => (await posted(path, value)).blob();
 
 /** Exchange the code of a link, or that of the provider, for a session. Returns the seconds that it lasts at most. */
 export async function enter(form, path = "/api/login") {

@@ -20,6 +20,7 @@ export async function decided() {
     content: [
       heading("Decided"),
       el("p", { class: "lead" }, said.rows.length ? "The newest decisions that your node knows: what may be made, and by which organization." : "Nothing was decided yet."),
+      el("p", {}, el("a", { href: "#/report", id: "to-report" }, "Download a report for an auditor")),
       chart(said.days, said.parts_since),
       said.rows.map((row) =>
         el(
@@ -72,6 +73,7 @@ export async function why(name, state, ask) {
       ),
       marks(said.marks),
       said.wrong ? wrong(said.wrong, "asked") : null,
+      said.refused.map((row, i) => stoppedCard(row, said, i)),
       said.unasked.map((each, i) => unaskedCard(each, said, i)),
       said.intents.map((each, i) => toldCard(each, said, i)),
       said.intents_more ? el("p", {}, `${said.intents_more} older requests are not shown.`) : null,
@@ -80,6 +82,31 @@ export async function why(name, state, ask) {
 }
 
 const words = (kind) => kind.replace(/_/g, " ").replace(/^./, (letter) => letter.toUpperCase());
+
+const isOfCopy = (row) => row.codes.some((code) => code.startsWith("copy_"));
+
+/** A step or a copy that was stopped without a decision of the members, with the message that `comity why` prints. */
+function stoppedCard(row, reasons, i) {
+  const copy = "has_copy" in row ? "Your node holds back a version that was written" : "A copy for partners was withheld";
+  const step = row.step ? ["The step ", codeName(row.step), row.codes.includes("input_restricted") ? " has failed" : " was stopped"] : "The run was refused before its first step";
+  return el(
+    "article",
+    { class: "card stopped" },
+    el("h2", {}, isOfCopy(row) ? copy : step),
+    el("p", { class: "who" }, time(row.at), row.run ? [", in the run ", codeName(row.run)] : null),
+    row.message.replace(/^Comity: /, "").split("\n").map((line) => el("p", { class: "problem" }, el("bdi", {}, line))),
+    row.codes.map((code, j) => term({ code, parameters: {} }, reasons.codes, ["bridge", "cause", "node"], "cause", `s-${i}-${j}`)),
+  );
+}
+
+/** Say if an output of a request has a start and no result. */
+function unfinished({ work, intent }, reasons) {
+  const newest = new Map(work.map((row) => [`${row.asset}@${row.last || row.partition}`, row]));
+  const last = [...newest.values()].findLast((row) => row.kind === "start");
+  if (!last) return null;
+  const isStopped = reasons.refused.some((row) => row.run === last.run && row.at >= last.at && `${row.step}.`.startsWith(`${intent.step}.`) && !isOfCopy(row));
+  return el("p", { class: isStopped ? "problem" : "quiet" }, isStopped ? "No result is recorded: the step was stopped, for the reason above." : "Your node knows no result yet. If the run has ended, its log says why.");
+}
 
 /** A step of a held run for which nobody could be asked yet. */
 function unaskedCard(row, said, i) {
@@ -110,6 +137,7 @@ function toldCard(each, said, i) {
     because(asked),
     asked.approvals.length ? [el("h3", {}, "Approvals"), list(asked.approvals.map((row) => approvalRow(row)))] : null,
     each.work.length ? [el("h3", {}, "Results"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
+    unfinished(each, said),
     list((each.written ?? []).filter((row) => row.seen).map((row) => [codeName(row.asset), ": ", row.seen])),
     el("p", { class: "actions" }, el("a", { class: "button", href: `#/intent/${asked.intent}`, id: `i-${asked.intent.slice(0, 16)}` }, "Read the request")),
     folded(

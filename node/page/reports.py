@@ -1,0 +1,103 @@
+"""The page's route for an audit report: runs `comity audit` in its own process, and sends the folder as a zip file."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+from typing import Final
+from zipfile import ZIP_DEFLATED, ZipFile
+
+import structlog
+import trio
+from starlette.responses import Response
+
+from comity.node.api.operations import Operations
+from comity.node.client.problems import Refused
+
+REPORT_S: Final = 300.0
+"""Seconds that the command may take. Nobody else gets a report meanwhile."""
+ZIP_BYTES_MAX: Final = 64 * 2**20
+"""The node and the browser hold the whole zip file in memory."""
+DRAFT: Final = "report-draft"
+"""The folder in the home that holds a report until it is sent. A container may have no other folder to write in."""
+_COMMAND: Final = "choose a shorter period, or ask the node's operator to run `comity audit`"
+
+log = structlog.get_logger("comity.node.page")
+
+
+@dataclass(frozen=True, slots=True)
+class PeriodForm:
+    """The first and the last day, in UTC. A session can give the command no other option, such as `--names`."""
+
+    since: date
+    until: date
+
+
+@dataclass(slots=True)
+class Reports:
+    """Writes the reports of all coalitions of a node, one at a time."""
+
+    home: Path
+    _turn: trio.Lock = field(default_factory=trio.Lock)
+
+    def routes(self, coalition: str) -> Operations:
+        router = Operations(prefix="/api")
+
+        @router.post("/reports")
+        async def report(form: PeriodForm) -> Response:
+            if form.since > form.until:
+                raise Refused("form_invalid", "the first day lies after the last day", 422)
+            if self._turn.locked():
+                raise Refused("busy", "the node is writing another report", 503, "try again in a minute")
+            async with self._turn:
+                try:
+                    return await self._answer(coalition, form)
+                finally:
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(_remove, self.home / DRAFT)
+
+        return router
+
+    async def _answer(self, coalition: str, form: PeriodForm) -> Response:
+        folder = self.home / DRAFT / "report"
+        # A node that was killed may have left its draft.
+        await trio.to_thread.run_sync(_remove, folder.parent)
+        await trio.Path(folder.parent).mkdir(mode=0o700)
+        options = {
+            "home": self.home,
+            "coalition": coalition,
+            "since": form.since,
+            "until": form.until,
+            "out": folder,
+        }
+        command = [sys.executable, "-P", "-m", "comity.node.cli", "audit"]
+        command += [f"--{name}={value}" for name, value in options.items()]
+        with trio.move_on_after(REPORT_S):
+            ended = await trio.run_process(
+                command, stdout=subprocess.DEVNULL, capture_stderr=True, check=False
+            )
+            # The status is 1 also for a whole report that says that records are missing.
+            if not await trio.Path(folder).exists():
+                log.warning("page_report_failed", error=ended.stderr.decode(errors="replace")[-1_000:])
+                raise Refused("node_fault", "the report cannot be written; the node's log says why", 500)
+            log.info("page_report", since=str(form.since), until=str(form.until))
+            return Response(await trio.to_thread.run_sync(_zipped, folder), media_type="application/zip")
+        raise Refused("node_timeout", f"the report takes longer than {REPORT_S:g} s", 503, _COMMAND)
+
+
+def _remove(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def _zipped(folder: Path) -> bytes:
+    zipped = folder.with_suffix(".zip")
+    with ZipFile(zipped, "x", ZIP_DEFLATED, strict_timestamps=False) as archive:
+        for path in sorted(folder.rglob("*")):
+            archive.write(path, path.relative_to(folder.parent))
+    if zipped.stat().st_size > ZIP_BYTES_MAX:
+        raise Refused("form_invalid", f"the report has more than {ZIP_BYTES_MAX:,} bytes", 422, _COMMAND)
+    return zipped.read_bytes()

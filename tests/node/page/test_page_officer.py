@@ -1,0 +1,114 @@
+"""A stopped write, the menu on a laptop, and the download of a report, in a real browser."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from zipfile import ZipFile
+
+import pandas as pd
+import pytest
+import trio
+from playwright.sync_api import Page
+
+import comity
+from accessibility import PHONES, faults
+from api_calls import equip, make, step, submit
+from comity.node.page import reports
+from comity.protocol.bodies.governance import AssetRule, Export
+from command_line import comity as command
+from houses import found, inhabited
+from page_visits import enter, go, unfold, with_page
+from world import NORTH, policy_body
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+ADDRESS = "ada@mail.example"
+MENU = """() => {
+  const boxes = [...document.querySelectorAll("header .name, nav > *")].map((part) => part.getBoundingClientRect());
+  const shown = boxes.filter((box) => box.width);
+  const isOneLine = Math.max(...shown.map((box) => box.top)) < Math.min(...shown.map((box) => box.bottom));
+  return [isOneLine, shown.every((box) => box.left >= 0 && box.right <= innerWidth && box.height < 50)];
+}"""
+FULL_MENU = """() => {
+  const choice = document.getElementById("coalition");
+  choice.replaceChildren(new Option("survival-study-of-the-northern-clinics (12 waiting)"));
+  choice.hidden = document.getElementById("to-questions").hidden = false;
+  document.getElementById("count").textContent = "12 for you";
+}"""
+ASK = """async (forms) => {
+  const { file } = await import("/files/server.js");
+  return Promise.all(forms.map((form) => file("/api/reports", form).then((zip) => zip.type, (error) => error.code)));
+}"""
+
+
+async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, screen) -> None:
+    entries = (AssetRule("*/closed", "outgoing", export=Export(False, ("time",))),)
+    homes = found(place, (NORTH,), policy=policy_body(assets=entries, critical=("closed",)))
+    with_page(homes[NORTH])
+
+    def write() -> None:
+        store, home = comity.Files(place / "stored"), homes[NORTH].path
+        with comity.step(outputs=["closed"], purpose="survival_study", store=store, home=home) as work:
+            work.write("closed", pd.DataFrame({"time": [ADDRESS]}))
+
+    def read(page: Page) -> str:
+        page.evaluate("location.hash = '#/why/closed'")
+        page.locator("main", has_text="started, attempt 1").wait_for()
+        unfold(page)
+        return page.inner_text("main")
+
+    async with inhabited(homes) as houses:
+        await equip(houses[NORTH])
+        with pytest.raises(comity.WriteRefused):
+            await trio.to_thread.run_sync(write)
+        await enter(screen, houses[NORTH], "reader")
+        text = await screen.do(read)
+        assert "the kept column `time` has 1 e-mail address" in text
+        assert "Who can fix it" in text
+        assert "No result is recorded: the step was stopped" in text
+        assert ADDRESS not in await screen.do(lambda page: page.content())
+        assert screen.errors == []
+
+
+async def test_the_menu_has_one_line_on_a_laptop(screen, alone) -> None:
+    await enter(screen, alone)
+
+    def measure(page: Page) -> list[list[bool]]:
+        page.set_viewport_size({"width": 1_280, "height": 720})
+        plain = page.evaluate(MENU)
+        page.evaluate(FULL_MENU)
+        return [plain, page.evaluate(MENU)]
+
+    assert await screen.do(measure) == [[True, True], [True, True]]
+
+
+async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, alone, monkeypatch) -> None:
+    await equip(alone)
+    await make(alone, await submit(alone, step("patients", purpose="survival_study")), b"rows")
+    await enter(screen, alone, "reader")
+    zipped, today = place / "report.zip", datetime.now(UTC).date().isoformat()
+    period = {"since": today, "until": today}
+
+    def download(page: Page) -> None:
+        go(page, "Decided")
+        page.click("#to-report")
+        with page.expect_download() as started:
+            page.click("#report")
+            page.locator("#outcome", has_text="is writing").wait_for()
+        started.value.save_as(zipped)
+
+    await screen.do(download)
+    verified = await trio.to_thread.run_sync(command, "verify", zipped, "--roots", alone.home.roots)
+    assert "Level: re-judged" in verified.output
+    with ZipFile(zipped) as archive:
+        assert b"/patients" in archive.read("report/decisions.csv")
+        assert not json.loads(archive.read("report/statement.json"))["question"].get("names")
+    assert screen.errors == []
+    # One report at a time, within its time, and only for a period.
+    monkeypatch.setattr(reports, "REPORT_S", 0.3)
+    wrong = [{"since": "--names", "until": today}, {"since": today, "until": "2020-01-01"}]
+    codes = await screen.do(lambda page: page.evaluate(ASK, [period, period, *wrong]))
+    assert sorted(codes) == ["busy", "form_invalid", "form_invalid", "node_timeout"]
+    assert not (alone.home.path / reports.DRAFT).exists()
+    assert await screen.do(lambda page: faults(page, PHONES)) == []
