@@ -77,7 +77,7 @@ class WorkersAccess(ApiAccess):
             return Problem(
                 "token_wrong",
                 f"the token of the worker {token.name} ended on {date_of(token.ends)}",
-                f"end it with `comity worker revoke {token.name}`, and issue a new one with `comity worker issue`",
+                f"run `comity renew {token.name}` beside the node, or issue a new one with `comity worker issue`",
             )
         return Caller("bridge" if token.assets else "agent", token)
 

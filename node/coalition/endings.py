@@ -79,7 +79,7 @@ def own_endings(core: CoalitionCore, *, for_renewal: bool = False) -> list[Endin
         ending if ending.id in needed else replace(ending, is_noticed=False)
         for ending in endings_among(core, records, names)
     ]
-    endings += [*_governing_endings(core), *consent_endings(core, member), *_recognitions(core)]
+    endings += [*_governing_endings(core), *consent_endings(core, member), *recognition_endings(core)]
     if core.home is not None:
         home = Home(core.home)
         endings += token_endings(home, member) if core in core.coalitions.present()[:1] else ()
@@ -434,7 +434,7 @@ def _owner_policies(core: CoalitionCore, member: str) -> list[VerifiedRecord[Own
     return sorted(own, key=lambda record: record.header.number)
 
 
-def _recognitions(core: CoalitionCore) -> Iterator[Ending]:
+def recognition_endings(core: CoalitionCore) -> Iterator[Ending]:
     cure = "change its end under [[recognises]] in the policy, and publish that"
     recognitions = (entry for bundle in core.policies for entry in bundle.policy.recognises)
     for entry in (entry for entry in recognitions if entry.not_after):

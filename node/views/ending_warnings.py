@@ -12,15 +12,23 @@ from comity.attestation.machines.releasing import subject_of
 from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.ending_forms import NOTICE_S, Ending
 from comity.node.coalition.ending_words import ending_sentence, renewal_command
-from comity.node.coalition.endings import GOVERNING, consent_endings, end_of, endings_among, token_ending
+from comity.node.coalition.endings import (
+    GOVERNING,
+    consent_endings,
+    end_of,
+    endings_among,
+    recognition_endings,
+    token_ending,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.automation_credentials import automation_of
 from comity.node.home.home import Home
 from comity.node.home.worker_tokens import WorkerToken
-from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.bodies.execution import Intent, Observation, Transition
 from comity.protocol.bodies.governance import Credential, OwnerPolicy
 from comity.protocol.pooling.records import is_for_questions
+from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 WARNINGS_MAX: Final = 5
@@ -33,6 +41,7 @@ def ending_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None
     endings = [(core, token_ending(worker, core.identity.member))] if worker is not None else []
     for holder, part in together(core, bytes.fromhex(intent)) if intent else ():
         endings += ((holder, ending) for ending in _needed_endings(holder, part))
+        endings += _of_crossings(holder, part)
     due = (pair for pair in endings if pair[1].is_due(now) and not pair[1].is_made_to_end)
     warnings = (_warning(*pair) for pair in sorted(due, key=lambda pair: pair[1].ends))
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
@@ -71,6 +80,26 @@ def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[Ending]:
     if not any(other.body.previous == named for other in holdings.every(Credential)):
         cure = "its holder has a newer credential, so name that one"
         yield from (replace(last, obstacle=cure) for last in endings_among(core, [ending[named.hex()]]))
+
+
+def _of_crossings(core: CoalitionCore, intent_id: bytes) -> Iterator[tuple[CoalitionCore, Ending]]:
+    """If data cross into a coalition: its recognitions, and the owners' agreements in the other coalitions."""
+    intent = core.holdings.get(intent_id, Intent)
+    assets = (
+        {group.asset for group in intent.body.classes if group.crossings}
+        if intent is not None
+        else set[str]()
+    )
+    if not assets:
+        return
+    yield from ((core, ending) for ending in recognition_endings(core))
+    for other in core.coalitions.beside(core):
+        into = (record for record in other.holdings.every(Transition) if record.body.to == core.coalition)
+        covering = [
+            record for record in into if any(pattern_matches(record.body.asset, asset) for asset in assets)
+        ]
+        # The step runs, so it does not need an agreement that has ended.
+        yield from ((other, last) for last in endings_among(other, covering) if last.ends > core.clock.now())
 
 
 def _needed_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[AnyRecord]:

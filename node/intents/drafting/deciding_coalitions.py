@@ -258,9 +258,7 @@ def _require_certified(cores: Iterable[CoalitionCore]) -> None:
                 f"the coalition {core.name} decides on the step, and is out: this node's certificate in it"
                 " ended"
             )
-            raise Refused(
-                OUT, f"{message} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
-            )
+            raise Refused(OUT, f"{message} on {date_of(ends)}", 503, "run `comity renew`")
 
 
 def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from agents import officer
+from alliances import carried
 from moved_clock import MovedClock
 from pooling import TOTAL, offer, study, terms, visits
-from studies import INSTITUTE, NORTH, policy, studies
+from studies import INSTITUTE, NORTH, eventually, policy, studies
 
 pytestmark = pytest.mark.slow
 
@@ -48,3 +49,19 @@ def test_an_agreement_to_share_warns_the_step_and_is_renewed(monkeypatch):
         north.comity("renew", "shared", "--key", ann.key, "--yes")
         assert due(north) == set()
         assert [row["state"] for row in north.comity("release", "list") if row["record"]] == ["approved"]
+
+
+def test_a_carrier_is_warned_of_an_owners_agreement_and_goes_on_after_its_renewal(monkeypatch):
+    clock = MovedClock(monkeypatch)
+    with studies() as here:
+        region, _, _ = carried(here)
+        carrier, owner = region.members
+        clock.day = 80
+        (warning,) = carrier.step("regional", "secret_pool").warnings
+        assert warning.startswith(
+            f"at {owner.name} in north, the agreement that data go to another coalition"
+        )
+        owner.comity("renew", "all", "--yes")
+        eventually(lambda: len(carrier.reader("north").transitions()) == 2)
+        clock.day = 100
+        assert carrier.make("regional", "secret_pool")
