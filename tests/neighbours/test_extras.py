@@ -45,7 +45,7 @@ CONTRACTS = {
     "dbt": ["tests/test_output_contract.py", "tests/steps/dbt", "-k", "dbt and not spark"],
 }
 PROTOBUF = [line for line in RANGES if line.startswith("protobuf")]
-LOWEST_TOOLS = ("grpcio-health-checking>=1.71", "moto>=5.2", "dagster-polars>=0.27.12", "polars>=1.31")
+LOWEST_TOOLS = ("grpcio-health-checking>=1.71", "moto>=5.2.7", "dagster-polars>=0.27.12", "polars>=1.31")
 """The newest gRPC needs a newer protobuf. The tests need moto's chunked uploads, and Polars' `schema_mode`."""
 CHOICES = {
     # dbt 1.9 asks for an older protobuf than the extra `node`.
