@@ -187,16 +187,6 @@ class Model:
         """The unique ids of the nodes that the model refers to. A seed refers only to macros."""
         return list(getattr(self._node.depends_on, "nodes", ()))
 
-    def ancestors(self) -> set[str]:
-        """The unique ids of the nodes that the model is made from, over any number of steps."""
-        nodes: Any = self._context["graph"]["nodes"]
-        ancestors, waiting = set(self.parents), self.parents
-        while waiting:
-            more = set(nodes.get(waiting.pop(), {}).get("depends_on", {}).get("nodes", ())) - ancestors
-            ancestors |= more
-            waiting += more
-        return ancestors
-
     @property
     def keys(self) -> set[str]:
         """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
