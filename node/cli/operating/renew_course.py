@@ -25,7 +25,7 @@ from comity.node.maintenance import renewing
 from comity.node.maintenance.key_renewal import author_in
 from comity.node.messages.escaping import word
 from comity.node.signing.counterparts import hands_of
-from comity.node.signing.hand import Hand, is_prefix, now
+from comity.node.signing.hand import Hand, is_id, is_prefix, now
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 from comity.protocol.writing.envelope import SignedRecord
 
@@ -121,7 +121,7 @@ def _named(known: Sequence[_Row], name: str) -> list[_Row]:
     """The rows with an id or a name. A name means the things that are due, if any of them is."""
     if name == ALL:
         return [row for row in known if row.is_due]
-    by_id = [row for row in known if is_prefix(name) and row.ending.id.startswith(name)]
+    by_id = [row for row in known if (is_prefix(name) or is_id(name)) and row.ending.id.startswith(name)]
     by_name = [
         row
         for row in known
