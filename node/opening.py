@@ -287,7 +287,7 @@ def build_core(
             if not house.may_have_ended:
                 raise
             # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
-            log.error("coalition_out", name=file.name, detail=str(exc))  # noqa: TRY400  it says why
+            _log_ended(house, exc)
     author = Author(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
     earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
     identity = Identity(config.member, config.node, author, config.automation, earlier)
@@ -320,6 +320,11 @@ def build_core(
     core.observed = SignedAuditMode(house.home)
     _connect_clearance(core, house.home)
     return core
+
+
+def _log_ended(house: HomeContents, error: CertificateEndedError) -> None:
+    if not house.is_for_command:
+        log.error("coalition_out", name=house.file.name, detail=str(error))
 
 
 def _connect_clearance(core: CoalitionCore, home: Home) -> None:

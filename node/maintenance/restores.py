@@ -28,7 +28,7 @@ from comity.node.core.restored_credentials import (
     unconfirmed,
 )
 from comity.node.home.config import Config, read_config
-from comity.node.home.home import Home
+from comity.node.home.home import ORGANIZATION_KEY, Home
 from comity.node.home.restore_note import confirm_command, read_restores, undone_by, write_restores
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
@@ -211,6 +211,8 @@ def revocation_command(home: Home, listed: ListedCredential) -> str:
     if listed.state == "suspended":
         return f"comity agent suspend {word(listed.subject)} --home {home.word}"
     where = f"--coalition {word(listed.coalition)} --home {home.word}"
+    if not (home.key(ORGANIZATION_KEY).exists() or home.devices.exists()):
+        where += " --organization-key FILE"
     return f"comity credential revoke {listed.credential[:16]} {where}"
 
 

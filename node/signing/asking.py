@@ -114,7 +114,7 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
         )
     if now() >= body.not_after:
         notes.append(
-            f"the credential of {body.subject} has expired, so this approval will not count: issue a new one"
+            f"the credential of {body.subject} has expired, so this approval will not count: see `comity renew`"
         )
     return notes
 

@@ -6,10 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comity.attestation.authority.authoring import Author
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.coalition.memberships import coalition_problems, taken_part_in
 from comity.node.signing.hand import Hand, credential_body, now
 from comity.node.store.snapshot import records_of_kind
+from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
@@ -48,6 +51,26 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
             same = (held for held in known_records(other, kind, member) if _holder(held) == _holder(record))
             records += [held for held in same if held.id not in revoked and _is_unexpired(held)]
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
+
+
+def predecessors(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
+    """The credentials that one has renewed, with the same key and terms, if they have not ended or been revoked."""
+    if record.header.kind != "credential" or credential_body(record).previous is None:
+        return []
+    within, member = hand.within(record.header.coalition), record.header.member
+    known = {held.id: held for held in known_records(within, "credential", member)}
+    earlier, later = list[SignedRecord](), record
+    while (before := known.pop(credential_body(later).previous or b"", None)) and _terms(before) == _terms(
+        record
+    ):
+        earlier.append(later := before)
+    revoked = revoked_by(within, member)
+    return [held for held in earlier if held.id not in revoked and _is_unexpired(held)]
+
+
+def _terms(record: SignedRecord) -> Credential:
+    times = {"not_before": 0, "not_after": 0}
+    return msgspec.structs.replace(credential_body(record), salt=NO_SALT, previous=None, **times)
 
 
 def _holder(record: SignedRecord) -> tuple[object, ...]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from comity.attestation.machines.nodes_in_force import nodes_of_members
+from comity.attestation.machines.nodes_in_force import ended_certificates, nodes_of_members
 from comity.attestation.machines.pooling import offers_of
 from comity.attestation.machines.releasing import subject_of
 from comity.attestation.machines.supporting_records import chain_of
@@ -110,6 +110,7 @@ def _needed_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iter
     yield from filter(None, map(holdings.peek, relied))
     for nodes in nodes_of_members(holdings, core.clock.now()).values():
         yield from nodes.values()
+    yield from ended_certificates(holdings, core.clock.now())
     has_releases = any(bundle.policy.releases for bundle in core.policies)
     for asset in {group.asset for group in intent.body.classes}:
         if has_releases:

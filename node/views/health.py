@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
+from comity.attestation.machines.nodes_in_force import nodes_of_members
 from comity.node.client.ending_forms import (
     FREE_BYTES_MIN,
     FREE_BYTES_WARN,
@@ -17,8 +18,14 @@ from comity.node.client.ending_forms import (
     RENEWAL_S,
     HealthProblem,
 )
-from comity.node.coalition.ending_words import ENDING_CHECKS, ENDS, ending_problem, home_option
-from comity.node.coalition.endings import own_endings
+from comity.node.coalition.ending_words import (
+    ENDING_CHECKS,
+    ENDS,
+    ending_problem,
+    ending_sentence,
+    home_option,
+)
+from comity.node.coalition.endings import endings_among, own_endings
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.home.home import Home
@@ -56,7 +63,11 @@ def status_with_health(
     """As `node_state.status`, with the problems."""
     status = node_state.status(core, connected, addresses, seen)
     is_present = core in core.coalitions.present()
-    status["problems"] = [*_of_endings(core), *_of_members(status), *_of_machine(core)] if is_present else []
+    status["problems"] = (
+        [*_of_endings(core), *_of_partners(core), *_of_members(status), *_of_machine(core)]
+        if is_present
+        else []
+    )
     return status
 
 
@@ -87,6 +98,16 @@ def _of_endings(core: CoalitionCore) -> Iterator[HealthProblem]:
     if more := len(due[ENDINGS_NAMED_MAX:]):
         command = f"comity renew --check{home_option(home)}"
         yield _problem(ENDS, f"{more} more things end soon, or have ended", command)
+
+
+def _of_partners(core: CoalitionCore) -> Iterator[HealthProblem]:
+    """The partners' certificates that end soon. After its end, a certificate is the problem of its member."""
+    now = core.clock.now()
+    for member, nodes in nodes_of_members(core.holdings, now).items():
+        endings = endings_among(core, nodes.values()) if member != core.identity.member else ()
+        for ending in (ending for ending in endings if ending.is_due(now)):
+            text = f"at {member}, {ending_sentence(ending, now)}. Ask that member to run `comity renew` there"
+            yield _problem(ENDS, text, about=member)
 
 
 def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:

@@ -56,9 +56,9 @@ def problem_of(
         return MemberProblem(
             f"two nodes with the identity {twice} take the connection from each other: {member} has to stop one of them"
         )
-    if connected:
-        return _dropped_key_problem(core, member)
-    return _certificate_problem(core, member) or _connection_problem(member, faults)
+    if problem_of_certificate := _certificate_problem(core, member):
+        return problem_of_certificate
+    return _dropped_key_problem(core, member) if connected else _connection_problem(member, faults)
 
 
 def voting_members(core: CoalitionCore) -> frozenset[str]:

@@ -574,6 +574,30 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
 
 
 @pytest.mark.slow
+def test_the_review_with_partners_keeps_a_masked_column_in_the_export():
+    with studies() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        at_home = {"shared": keeping("id", more='mask = { email = "hidden" }'), "**": "internal"}
+        here.found("home", [north], closed(at_home), PERSONAL_RULE)
+        here.found("study", [north, institute], in_study := closed({"shared": "outgoing"}), PERSONAL_RULE)
+        write(north, "people", PEOPLE)
+        refusal(north, "shared", "people")
+        file = here.site("study", in_study, PERSONAL_RULE) / "policy.toml"
+        review = ("policy", "review", "--check", "--policy", file, "--coalition", "study")
+        (export,) = north.comity(*review, status=1)["undecided"]
+        assert {column["name"]: column["decision"] for column in export["columns"]}["email"] == "mask"
+        here.change(
+            "study",
+            [north, institute],
+            closed({"shared": keeping("id", more='mask = ["email"]')}),
+            PERSONAL_RULE,
+        )
+        table = make(north, "shared", "people")
+        assert list(table) == [name for name in PEOPLE if name in ("id", "email")]
+        assert not set(table.email) & set(PEOPLE.email)
+
+
+@pytest.mark.slow
 def test_an_older_coalition_is_told_to_upgrade():
     with studies() as here:
         north = here.member(NORTH)

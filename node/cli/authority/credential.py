@@ -303,7 +303,7 @@ def revoke(
     The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
     credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
 
-    The same holder and key lose their credentials in the node's other coalitions, too, unless you give --coalition.
+    Credentials that it has renewed are revoked, too. So are its holder's in other coalitions, without --coalition.
     """
     from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
 
@@ -312,7 +312,9 @@ def revoke(
     record = sign_revocation(
         hand, credential, reason, under=under, key=key, organization_key=at.organization_key
     )
-    elsewhere, signed = _counterparts(hand, credential, reason, at, signs=not (out or key or at.coalition))
+    elsewhere, signed = _counterparts(hand, credential, reason, at, signs=not (out or key))
+    gone = {twin["record"] for twin in elsewhere if twin["revocation"]}
+    before = replace(before, others=tuple(other for other in before.others if other not in gone))
     done = hand.deliver(record, out, publish=out is None)
     for revocation in signed:
         hand.within(revocation.header.coalition).deliver(revocation, None)
@@ -366,16 +368,22 @@ def _say_others(console: Console, others: tuple[str, ...], *, is_automation: boo
 def _counterparts(
     hand: Hand, named: str, reason: str, at: SigningOptions, *, signs: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """List the records for the same holder and key in other coalitions. With `signs`, sign their revocations."""
-    from comity.node.signing.counterparts import counterparts
+    """List the credentials that one has renewed, and those for the same holder and key in other coalitions.
+
+    With `signs`, sign their revocations. With `--coalition`, those in other coalitions stay.
+    """
+    from comity.node.signing.counterparts import counterparts, predecessors
     from comity.node.signing.credentials import revocation_of
 
-    others = counterparts(hand, hand.record(named)) if hand.home.has_several else []
-    author = hand.organization(at.organization_key, None) if others and signs else None
+    record = hand.record(named)
+    earlier = predecessors(hand, record) if signs else []
+    others = [*earlier, *(counterparts(hand, record) if hand.home.has_several else ())]
+    chosen = earlier if at.coalition or not signs else others
+    author = hand.organization(at.organization_key, None) if chosen else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:
         coalition, revocation = counterpart.header.coalition, ""
-        if author is not None:
+        if author is not None and counterpart in chosen:
             signed.append(revocation_of(replace(author, coalition=coalition), counterpart, reason))
             revocation = signed[-1].id.hex()
         name = hand.within(coalition).coalition().name

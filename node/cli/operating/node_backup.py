@@ -210,7 +210,7 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
         out.print(f"  {assets_as_written(asset)}")
     if aftermath.credentials:
         out.print(
-            "These credentials may have been revoked or suspended. Each waits until it is renewed or confirmed:"
+            "These credentials may have been revoked or suspended. Each waits to be issued again or confirmed:"
         )
     for credential in aftermath.credentials:
         out.print(f"  {short(credential.credential)} of {credential.subject} in {credential.coalition}")

@@ -231,7 +231,7 @@ def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None
 
 
 def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_running: bool) -> None:
-    for row in rows:
+    for row in sorted(rows, key=lambda row: not row.is_done):
         ending = row.ending
         what = f"{ending.what} in {row.coalition}" if ending.coalition else ending.what
         if row.is_done and row.action == "let end":
@@ -243,7 +243,7 @@ def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_runni
             out.print(f"Not renewed: {what}: {problem}.")
         elif row.action == "none":
             out.print(f"To renew {what}: {renewal_command(replace(ending, is_default=False), row.hand.home)}")
-    if any(not row.is_done and (row.action == "none" or row.problem) for row in rows):
+    if any(row.problem or (row.action == "none" and not row.ending.is_default) for row in rows):
         out.print("If nobody needs one of them, let it end: comity renew --let-end ID")
     if not has_acted and any(row.action != "none" for row in rows):
         out.print("Nothing was changed. Run `comity renew` at a terminal, or add --yes.")

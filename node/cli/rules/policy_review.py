@@ -42,7 +42,7 @@ UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
 """The lines that decide on a column even if it is personal."""
-_LINES_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal", "replaced": "mask"}
+_LINES_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
 _UNRUN: Final = "run the export once, to show its values"
 _QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
 
@@ -156,6 +156,8 @@ def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition:
             column.decision, column.reason = "withhold", f"as in {coalition}"
         elif state == "kept" and not column.is_personal:
             column.decision, column.reason = "keep", f"as in {coalition}"
+        elif state == "replaced":
+            column.decision, column.reason = "mask", f"it leaves empty, and {coalition} replaces it, too"
         else:
             column.decision, column.reason = (
                 "withhold",
@@ -342,7 +344,7 @@ def _change(review: _Review, answer: str) -> str:
     if decision not in _DECISIONS or not names:
         return 'Write a decision and its columns, as in: keep ward "Length of stay"'
     if unknown := [name for name in names if not names_among([name], known)]:
-        return f"No undecided column is called {first_of(unknown)}."
+        return f"No undecided column is called {first_of(unknown)}. To change a decided one, edit the policy file."
     chosen = [column for column in review.columns if names_among([column.name], names)]
     personal = [column.name for column in chosen if column.is_personal]
     if decision == "keep" and personal:

@@ -145,8 +145,14 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     elsewhere, _ = person(north, "officer/3", *study)
     clock.day = 80
     north.comity("credential", "revoke", elsewhere)
-    warning = north.says("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"])
-    assert "the same key still holds another credential" in warning
+    north.says("credential", "revoke", renewed(north, "officer/2")["officer/2"]["successor"], *home)
+    assert {row["state"] for row in north.reader("home").credentials() if "officer/2" in row["subject"]} == {
+        "revoked"
+    }
+    north.comity("waive", "--asset", "result", "--days", "10", *home)
+    clock.day = 87
+    (waiver,) = renewed(north, "result").values()
+    assert "is still in force" in north.says("transition", "withdraw", waiver["successor"])
     assert renewed(north, "all", status=1) == {}
     clock.day = 100
     for name in ("officer/1", "officer/2", "officer/3"):
@@ -204,6 +210,9 @@ def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north
     here.found("study", [north, institute], policy({"*/shared": "shared", "*/result": "shared"}))
     clock.day, study = 350, ("--coalition", "study")
     permitted = north.step("shared")
+    clock.day = 355
+    assert "Ask that member" in problems(north, "study")[INSTITUTE]["sentence"]
+    clock.day = 350
     assert len(renewed(north)) == 2
     renewed(institute)
     north.work(permitted)
