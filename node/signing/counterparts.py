@@ -53,19 +53,25 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     return sorted(records, key=lambda credential: (credential.header.at, credential.header.number))
 
 
-def predecessors(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
-    """The credentials that one has renewed, with the same key and terms, if they have not ended or been revoked."""
-    if record.header.kind != "credential" or credential_body(record).previous is None:
+def renewals(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
+    """The credentials in force that continue one, or that it continues, with the same key and terms.
+
+    Automation keeps its later credentials: a revocation of the old one is how it moves on to them.
+    """
+    if record.header.kind != "credential":
         return []
-    within, member = hand.within(record.header.coalition), record.header.member
-    known = {held.id: held for held in known_records(within, "credential", member)}
-    earlier, later = list[SignedRecord](), record
-    while (before := known.pop(credential_body(later).previous or b"", None)) and _terms(before) == _terms(
-        record
-    ):
-        earlier.append(later := before)
-    revoked = revoked_by(within, member)
-    return [held for held in earlier if held.id not in revoked and _is_unexpired(held)]
+    within, member, terms = hand.within(record.header.coalition), record.header.member, _terms(record)
+    held = (
+        held for held in known_records(within, "credential", member) if held.header.name == record.header.name
+    )
+    same = {other.id: other for other in held if other.id != record.id and _terms(other) == terms}
+    linked = [record]
+    for link in linked:
+        later = [other.id for other in same.values() if credential_body(other).previous == link.id]
+        ids = [credential_body(link).previous, *(() if terms.subject_kind == "automation" else later)]
+        linked += [same.pop(other) for other in ids if other is not None and other in same]
+    revoked = revoked_by(within, member) if linked[1:] else set[bytes]()
+    return [other for other in linked[1:] if other.id not in revoked and _is_unexpired(other)]
 
 
 def _terms(record: SignedRecord) -> Credential:

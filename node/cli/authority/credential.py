@@ -303,7 +303,7 @@ def revoke(
     The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
     credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
 
-    Credentials that it has renewed are revoked, too. So are its holder's in other coalitions, without --coalition.
+    Its renewals on the same terms are revoked, too. So are its holder's in other coalitions, without --coalition.
     """
     from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
 
@@ -368,17 +368,17 @@ def _say_others(console: Console, others: tuple[str, ...], *, is_automation: boo
 def _counterparts(
     hand: Hand, named: str, reason: str, at: SigningOptions, *, signs: bool
 ) -> tuple[list[dict[str, str]], list[SignedRecord]]:
-    """List the credentials that one has renewed, and those for the same holder and key in other coalitions.
+    """List the renewals of a credential, and the records for the same holder and key in other coalitions.
 
     With `signs`, sign their revocations. With `--coalition`, those in other coalitions stay.
     """
-    from comity.node.signing.counterparts import counterparts, predecessors
+    from comity.node.signing.counterparts import counterparts, renewals
     from comity.node.signing.credentials import revocation_of
 
     record = hand.record(named)
-    earlier = predecessors(hand, record) if signs else []
-    others = [*earlier, *(counterparts(hand, record) if hand.home.has_several else ())]
-    chosen = earlier if at.coalition or not signs else others
+    renewed = renewals(hand, record) if signs else []
+    others = [*renewed, *(counterparts(hand, record) if hand.home.has_several else ())]
+    chosen = renewed if at.coalition or not signs else others
     author = hand.organization(at.organization_key, None) if chosen else None
     rows, signed = list[dict[str, str]](), list["SignedRecord"]()
     for counterpart in others:

@@ -218,7 +218,7 @@ def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None
             row.ending.name,
             row.coalition if row.ending.coalition else "-",
             f"{'ended ' if row.ending.ends <= now() else ''}{minute(row.ending.ends)}",
-            "not named" if row.action == "none" else row.action,
+            "only if named" if row.action == "none" else row.action,
         )
         for row in rows
     )

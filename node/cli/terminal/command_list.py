@@ -9,7 +9,6 @@ GROUPS: Final = {
     "Daily work": {
         "init": "Set up your organization's node and its first rules.",
         "node": "Start, stop, check, back up and restore a node.",
-        "renew": "Renew certificates, credentials and consents.",
         "policy": "Write, test and publish rules, such as masking rules.",
         "audit-mode": "See what policy would change, without enforcing it.",
         "why": "Explain what happened to a run, an asset or a column.",
@@ -47,6 +46,7 @@ GROUPS: Final = {
     "Give access": {
         "key": "Create keys, and replace lost or stolen keys.",
         "credential": "Issue, list and revoke credentials.",
+        "renew": "Renew certificates, credentials and consents.",
         "ticket": "Sign a launch ticket for one run.",
         "agent": "Watch, suspend, resume and narrow agents.",
         "mcp": "Let an agent query data under policy, over MCP.",

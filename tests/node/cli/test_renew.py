@@ -160,6 +160,16 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     assert problems(north) == {}
 
 
+def test_the_file_of_a_renewed_credential_still_revokes_its_holder(north, clock, tmp_path):
+    person(north, "officer/1", "--out", tmp_path / "credential", "--publish")
+    for clock.day in (100, 180):
+        renewed(north, "officer/1")
+    north.comity("credential", "revoke", tmp_path / "credential")
+    assert [row["state"] for row in north.reader().credentials() if "officer" in row["subject"]] == [
+        "revoked"
+    ] * 3
+
+
 def test_a_consent_keeps_its_rules_and_each_class_its_days(north, clock, tmp_path):
     (tmp_path / "own.cedar").write_text(BASE)
     consents = ("--consent", "internal=standing:60", "--consent", "*=standing:200", "--consent", "other=live")
