@@ -32,7 +32,6 @@ from comity.node.client.connections import (
     UnixAddress,
     WorkerAccess,
 )
-from comity.node.client.ending_forms import Ending
 from comity.node.client.export_forms import Exports, ReturnedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
@@ -86,6 +85,7 @@ if TYPE_CHECKING:
         WaitingIntent,
     )
     from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
+    from comity.node.client.ending_forms import Ending
     from comity.node.client.governance_answers import (
         Coalition,
         CredentialEntry,
@@ -276,6 +276,8 @@ class NodeClient:
 
     def endings(self) -> list[Ending]:
         """The organization's certificates, credentials and other things that end, and have no successor."""
+        from comity.node.client.ending_forms import Ending
+
         return self._get("/v1/endings", list[Ending])
 
     def exports(self) -> Exports:

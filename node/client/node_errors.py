@@ -8,7 +8,6 @@ from typing import Final
 import msgspec
 
 from comity.node.client.problems import Problem
-from comity.node.client.retries import declared_retry
 from comity.protocol.errors import ComityError
 
 
@@ -24,6 +23,8 @@ class NodeError(ComityError):
     retryable = True
 
     def __init__(self, message: str, *, code: str = "", hint: str = "") -> None:
+        from comity.node.client.retries import declared_retry
+
         super().__init__(f"{message} ({hint})" if hint else message)
         self.code = code or self.default_code
         self.message = message

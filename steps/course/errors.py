@@ -15,7 +15,6 @@ from comity.node.client import (
     StepAnswer,
     TermForm,
 )
-from comity.node.client.retries import declared_retry
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import FileError
@@ -144,6 +143,8 @@ class NodeUnavailable(StepError):
 
 
 def _declared_retry(cause: TermForm) -> bool | None:
+    from comity.node.client.retries import declared_retry
+
     if cause.rule:
         # The author of a policy may give a rule any reason.
         return None
