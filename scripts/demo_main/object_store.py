@@ -62,7 +62,10 @@ class ObjectStore:
         A version's name is its salted digest, which the bytes alone do not give.
         """
         files = self._files()
-        return any(files.cat_file(path) == data for path in files.find(f"{BUCKET}/{name}.versions/"))
+        folder = f"{BUCKET}/{name}.versions/"
+        # If the first version arrives during the search, s3fs lists the folder itself.
+        versions = (path for path in files.find(folder) if not path.rstrip("/").endswith(".versions"))
+        return any(files.cat_file(path) == data for path in versions)
 
     def _files(self) -> Any:
         import s3fs

@@ -25,7 +25,7 @@ from comity.steps.course import exports
 from comity.steps.node_access.node_place import project_policies
 from command_line import comity as command
 from dagster_runs import failure
-from studies import INSTITUTE, NORTH, backup, founding_in, policy, restore, studies
+from studies import INSTITUTE, NORTH, backup, eventually, founding_in, policy, restore, studies
 from warehouse_clinic import CODE, materialize, running_clinic, step
 
 pytestmark = pytest.mark.xdist_group("closed_exports")
@@ -570,6 +570,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
             "--coalition",
             "study",
         )
+        eventually(lambda: institute.reader().owner_policies())
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id"]
 
 
