@@ -142,14 +142,16 @@ def with_node_facts(core: CoalitionCore, outputs: list[PermittedOutput]) -> list
     terms = {output.asset: output.export for output in outputs if output.export is not None}
     if not terms:
         return outputs
-    listed = {output.asset: output.columns for output in outputs}
+    # Another coalition may have narrowed the permit, so its columns are not the list.
+    governance = core.holdings.governance()
+    lists = {asset: governance.list_for(asset) if governance is not None else None for asset in terms}
     review, shared_in = review_command(core), [] if core.is_alone else [word(core.name)]
     filled = {
         asset: replace(
             export,
             noted=columns_with_shape(core, asset),
             review=review,
-            decided={review: listed[asset]} if export.has_list else {},
+            decided={review: list(map(column_as_written, lists[asset] or ()))} if export.has_list else {},
             shared_in=shared_in * export.is_searched,
         )
         for asset, export in terms.items()
