@@ -210,7 +210,12 @@ def _is_taken_back(core: CoalitionCore, record: AnyRecord) -> bool:
 def _last_of(core: CoalitionCore, group: Sequence[AnyRecord]) -> AnyRecord | None:
     """The record that counts longest. One from the future was signed by a wrong clock, and leaves a gap."""
     begun = (record for record in group if _began(record) <= core.clock.now())
-    ordered = sorted(begun, key=lambda r: (end_of(core, r), _order(r)), reverse=True)
+    # A node uses its certificate with the highest number, even if an earlier one lasts longer.
+    ordered = sorted(
+        begun,
+        key=lambda r: (r.header.number if is_a(r, NodeCertificate) else end_of(core, r), _order(r)),
+        reverse=True,
+    )
     # The thief of a dropped key may have signed its records. An offer is signed by the node.
     rooted = (record for record in ordered if is_a(record, Offer) or is_rooted(record, core.holdings))
     return next((record for record in rooted if not _is_taken_back(core, record)), None)

@@ -70,6 +70,7 @@ from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import Head, launch_subject, slot_subject
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Actuation, Ask, Intent
+from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.relied_records import lineage_of
 from comity.protocol.errors import DecodeError, VerificationError
@@ -222,6 +223,11 @@ class CoalitionCore(BaseCore):
         )
         newest = max(own, key=lambda record: record.header.number, default=None)
         if newest is None or newest.id == identity.author.authority:
+            return
+        used = holdings.get(identity.author.authority, NodeCertificate)
+        has_begun = used is not None and used.body.not_before <= self.clock.now()
+        if used is not None and has_begun and used.header.number > newest.header.number:
+            # A later certificate replaces an earlier one, even if it ends sooner.
             return
         self.identity = identity.certified_by(newest.id)
         for machine in (self.voter, self.requester, self.choosing, self.log):

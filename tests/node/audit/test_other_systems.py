@@ -51,7 +51,7 @@ async def test_verify_answers_as_on_linux(place):
     for name in ("a.txt", "B.txt", "log/c.txt"):
         (report / name).touch()
     archive = shutil.make_archive(str(place / "report"), "zip", report)
-    for words in ([archive, "--require", "witnessed"], [later, "--after", report], [place / "usage"]):
+    for words in ([archive], [later, "--after", report, "--require", "witnessed"], [place / "usage"]):
         assert elsewhere("verify", *words, encoding="ascii").decode() == comity("verify", *words).output
 
     roots, name = place / "roots.toml", "Zürich Łódź "

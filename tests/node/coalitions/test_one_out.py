@@ -156,7 +156,9 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
     assert "certificate in it ended" in refusal(north, "released")
     assert "The coalition study is out: the certificate of this node ended" in north.says("node", "status")
     (ended,) = (each for each in findings(north, "in study") if each["check"] == "certificate")
-    renewed = comity(*shlex.split(ended["command"])[1:], "--json").json["certificates"]
+    renewed = comity(*shlex.split(ended["command"])[1:], "--yes", "--json").json["endings"]
+    assert [(row["coalition"], row["done"]) for row in renewed] == [("study", True)]
+    renewed = north.comity("coalition", "sign")["certificates"]
     assert [(each["name"], each["renewed"]) for each in renewed] == [("home", True), ("study", True)]
     here.restart(north)
     here.until_all(north, "study")

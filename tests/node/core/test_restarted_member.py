@@ -70,6 +70,7 @@ async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
         for name in (SOUTH, BOARD):
             node = nodes[name]
             node.core.voter._started = 2**40
+            node.core.voter.notice_clock = lambda _: None
         north = nodes[NORTH]
         intent = await submit(north, world, step("plain/a"))
         await trio.testing.wait_all_tasks_blocked()
