@@ -473,6 +473,8 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
     ),
     "Web page, webhook and OpenLineage": (
         LogEvent("page_entered", "info", "role", "A browser signed in to the web page with a link."),
+        LogEvent("page_report", "info", "since until", "The page has given an audit report to a browser."),
+        LogEvent("page_report_failed", "warning", "error", "The page could not write an audit report."),
         LogEvent(
             "page_login",
             "info",
