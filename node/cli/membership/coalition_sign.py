@@ -138,7 +138,7 @@ def sign_file(
     if not at.as_json:
         _say_draft(Console(), before, changes, hand, effects)
     if before.draft is not None and not yes and at.can_ask:
-        require_yes(question)
+        require_yes(question, afresh=True)
     author = hand.organization(at.organization_key, before.coalition)
     with naming(file):
         signed = sign_draft(before, author, read_card(hand.home.card), now(), days=days)

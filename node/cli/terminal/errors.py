@@ -87,9 +87,9 @@ def confirmed_afresh(question: str) -> bool:
     return typer.confirm(question)
 
 
-def require_yes(question: str) -> None:
+def require_yes(question: str, *, afresh: bool = False) -> None:
     """Ask the person at the terminal, and end the command unless the answer is yes."""
-    if not confirmed_afresh(question):
+    if not (confirmed_afresh if afresh else typer.confirm)(question):
         raise typer.Exit(NEGATIVE)
 
 
