@@ -85,7 +85,7 @@ CONNECTIONS_PER_PEER_MAX: Final = 2
 """Two nodes that dial each other at once get two connections, and both are good. The newest connections are kept."""
 STREAMS_PER_PEER_MAX: Final = 16
 """Streams that a peer may have open towards us: one that we answer, some that it is about to replace, and eight for
-guests. Each further coalition of this node adds two: for requests and for gossip."""
+guests. Each further coalition of this node adds three: for requests, gossip and files."""
 READ_BYTES: Final = 65_536
 WINDOW_BYTES: Final = 1_048_576
 """Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
@@ -379,7 +379,7 @@ class MembersSwarm(Swarm):
         async def contained(stream: INetStream) -> None:
             peer_id = stream.muxed_conn.peer_id
             open_streams = self._streams.get(peer_id, 0)
-            allowed = STREAMS_PER_PEER_MAX + 2 * (self.coalitions - 1) + self.circuits_with(peer_id)
+            allowed = STREAMS_PER_PEER_MAX + 3 * (self.coalitions - 1) + self.circuits_with(peer_id)
             if peer_id not in self.members or open_streams >= allowed:
                 await stream.reset()
                 return
@@ -471,10 +471,7 @@ class MuxedByteStream:
                 data = await self._muxed.conn.read_stream(self._muxed.stream_id, READ_BYTES)
             except MuxedStreamEOF:
                 return b""
-            self._read += len(data)
-            if self._read >= WINDOW_BYTES // 2:
-                credit, self._read = self._read, 0
-                await self._credit(credit)
+            await self._renew_window(len(data))
             return data
 
     async def write(self, data: bytes) -> None:
@@ -485,6 +482,12 @@ class MuxedByteStream:
         """End the stream in both directions. Never fails, and takes no longer than `RESET_S`."""
         with trio.move_on_after(RESET_S, shield=True):
             await self._stream.reset()
+
+    async def _renew_window(self, count: int) -> None:
+        self._read += count
+        if self._read >= WINDOW_BYTES // 2:
+            credit, self._read = self._read, 0
+            await self._credit(credit)
 
     async def _credit(self, count: int) -> None:
         self._muxed.recv_window += count

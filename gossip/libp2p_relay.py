@@ -13,9 +13,10 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import trio
-from libp2p.abc import INetConn, INetStream
+from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.connection_types import ConnectionType
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
@@ -23,6 +24,7 @@ from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.utils import read_exactly
 from libp2p.network.connection.exceptions import RawConnError
 from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.protocol_muxer.exceptions import MultiselectClientError
 from libp2p.protocol_muxer.multiselect_client import MultiselectClient
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
 from libp2p.stream_muxer.yamux.yamux import FLAG_SYN, TYPE_PING, YAMUX_HEADER_FORMAT
@@ -43,6 +45,8 @@ RELAY: Final = TProtocol("/comity/relay/1.0.0")
 """Streams to a relay. They begin with the id of the peer that is wanted."""
 RELAYED: Final = TProtocol("/comity/relayed/1.0.0")
 """Streams from a relay. They begin with the id of the peer that has asked."""
+RELAYS_FILES: Final = TProtocol("/comity/relays-files/1.0.0")
+"""A node accepts these streams only if it agrees that files pass its circuits. They carry no data."""
 ID_BYTES: Final = 38
 """The libp2p id of an Ed25519 key."""
 CIRCUITS_PER_PEER_MAX: Final = 64
@@ -63,6 +67,10 @@ LINGER_BEATS: Final = 10
 _PING: Final = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_PING, FLAG_SYN, 0, 0)
 
 
+class UnknownProtocolError(TransportError):
+    """The peer has answered that it knows none of the protocols of a new stream."""
+
+
 def direct(swarm: MembersSwarm, peer_id: PeerId) -> INetConn | None:
     """The direct connection to a peer. If there are two, it is the one with more streams, as libp2p chooses."""
     conns = (c for c in swarm.get_connections(peer_id) if not c.is_closed and not is_relayed(c.muxed_conn))
@@ -73,7 +81,8 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
     """Open a stream on this very connection. libp2p would choose among those of the peer.
 
     Raises:
-        TransportError: there is no connection, or the peer accepts none of the protocols.
+        TransportError: there is no connection, or it fails.
+        UnknownProtocolError: the peer accepts none of the protocols.
     """
     if conn is None:
         raise TransportError("there is no connection")
@@ -84,10 +93,58 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
         try:
             talk = MultiselectCommunicator(stream)
             stream.set_protocol(await MultiselectClient().select_one_of(protocols, talk, int(HANDSHAKE_S)))
-        except BaseException:
+        except BaseException as exc:
             await MuxedByteStream(stream).abandon()
+            if _is_refusal(exc):
+                raise UnknownProtocolError(f"a new stream: {exc}") from exc
             raise
     return stream
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Only the text tells a refused protocol from a timeout."""
+    return isinstance(error, MultiselectClientError) and "protocols not supported" in str(error).lower()
+
+
+class RelayConsents:
+    """Announces whether this node relays files, and learns it of peers. An answer holds as long as its connection."""
+
+    def __init__(self, host: BasicHost, swarm: MembersSwarm, *, agrees: bool) -> None:
+        self._swarm = swarm
+        self._answers = WeakKeyDictionary[INetConn, bool]()
+        self._asking = defaultdict[PeerId, trio.Lock](trio.Lock)
+        if agrees:
+            host.set_stream_handler(RELAYS_FILES, self._accept)
+
+    def has_refused(self, relay: PeerId) -> bool:
+        """Whether a directly connected peer was asked, and does not agree."""
+        return any(self._answers.get(conn) is False for conn in self._swarm.get_connections(relay))
+
+    async def agrees(self, relay: PeerId) -> bool:
+        """Whether a directly connected peer agrees. The peer is asked unless it has answered before."""
+        conn = direct(self._swarm, relay)
+        if conn is None:
+            return False
+        async with self._asking[relay]:
+            try:
+                if conn not in self._answers:
+                    await MuxedByteStream(await open_stream(conn, [RELAYS_FILES])).abandon()
+                    self._answers[conn] = True
+            except UnknownProtocolError:
+                self._answers[conn] = False
+            except TransportError:
+                return False
+        return self._answers[conn]
+
+    async def _accept(self, stream: INetStream) -> None:
+        await wait_for_reset(MuxedByteStream(stream))
+
+
+async def wait_for_reset(pipe: MuxedByteStream) -> None:
+    """Let the peer end a stream. Our own reset would discard the bytes that the peer has not read yet."""
+    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError):
+        await pipe.read()
+    await pipe.abandon()
 
 
 class Circuit(ReadWriteCloser):
@@ -106,6 +163,9 @@ class Circuit(ReadWriteCloser):
         self._ahead = memoryview(b"")
         self._scopes: set[trio.CancelScope] = set()
         self._unheard = self._unsent = 0
+
+    def carries(self, conn: IMuxedConn) -> bool:
+        return self.conn is not None and self.conn.muxed_conn is conn
 
     def end(self) -> None:
         self.ended = True
@@ -229,10 +289,14 @@ class Circuits:
         for protocol in (RELAY, RELAYED):
             host.set_stream_handler(protocol, self._accept)
 
-    def to(self, peer_id: PeerId) -> Circuit | None:
-        """The newest circuit that connects this node to a peer."""
+    def to(self, peer_id: PeerId, via: PeerId | None = None) -> Circuit | None:
+        """The newest circuit that connects this node to a peer, through any relay or through `via`."""
+        return next((circuit for circuit in self.all_to(peer_id) if via in (None, circuit.neighbour)), None)
+
+    def all_to(self, peer_id: PeerId) -> list[Circuit]:
+        """The circuits that connect this node to a peer, the newest first."""
         ours = (circuit for (_, _, far), circuit in reversed(self._held.items()) if far == peer_id)
-        return next((circuit for circuit in ours if circuit.conn is not None and not circuit.ended), None)
+        return [circuit for circuit in ours if circuit.conn is not None and not circuit.ended]
 
     def review(self) -> None:
         """End the circuits of peers that no longer share a coalition."""
@@ -240,10 +304,15 @@ class Circuits:
             if not self._together(near, far):
                 circuit.end()
 
-    async def open(self, relay: PeerId, peer_id: PeerId, nursery: trio.Nursery) -> None:
-        """Try to get a circuit to a peer, unless another coalition has got one meanwhile. It runs in `nursery`."""
+    async def open(
+        self, relay: PeerId, peer_id: PeerId, nursery: trio.Nursery, *, for_files: bool = False
+    ) -> None:
+        """Try to get a circuit to a peer, unless another coalition has got one meanwhile. It runs in `nursery`.
+
+        For files, a circuit through another relay does not count.
+        """
         async with self._opening[peer_id]:
-            if self.to(peer_id) is None:
+            if self.to(peer_id, relay if for_files else None) is None:
                 with suppress(TransportError):
                     await nursery.start(self._initiate, relay, peer_id)
 

@@ -18,6 +18,8 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -29,6 +31,7 @@ from libp2p.host.basic_host import BasicHost
 from comity.gossip.guests import GuestHandler
 from comity.gossip.http_proxy import Connect, ProxyError
 from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
+from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequests, PacedStream
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_guests import Libp2pGuests
 from comity.gossip.libp2p_host import (
@@ -43,9 +46,10 @@ from comity.gossip.libp2p_host import (
     peer_id_of,
     running,
 )
-from comity.gossip.libp2p_relay import Circuit, Circuits, direct, open_stream
+from comity.gossip.libp2p_relay import Circuit, Circuits, RelayConsents, direct, open_stream, wait_for_reset
 from comity.gossip.streams import AnswerStream, RequestStream
 from comity.gossip.transport import (
+    FILE_REQUESTS_MAX,
     Bounds,
     Fault,
     Handler,
@@ -57,6 +61,7 @@ from comity.gossip.transport import (
     Reason,
     RequestError,
     check_peers,
+    no_files,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 from comity.protocol.writing.identifiers import DIGEST_BYTES
@@ -65,6 +70,8 @@ PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
 """Streams that name no coalition. Nodes of earlier releases know only these."""
 NAMED_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
 """Streams that begin with the id of their coalition."""
+NO_COALITION: Final = bytes(DIGEST_BYTES)
+"""The id with which a transport without a coalition begins its streams for files."""
 TURN_S: Final = 0.5
 """The head start of the node with the smaller key: longer than a handshake takes between continents."""
 PAUSE_S_MIN: Final = 0.2
@@ -117,7 +124,7 @@ class _Contact:
     Attributes:
         asking: our stream on a direct connection.
         relayed: our stream on a circuit, and the name of the relay.
-        answering: the peer's streams, by whether they are on a circuit.
+        answering, sending_files: the peer's streams for requests and for files, by whether they are on a circuit.
         stirred: ends the pause before the next circuit, as `arrived` does before the next dial.
         tried: when each relay was last asked, or its circuit ended.
     """
@@ -128,6 +135,8 @@ class _Contact:
         self.asking: RequestStream | None = None
         self.relayed: tuple[RequestStream, PeerName] | None = None
         self.answering: dict[bool, trio.CancelScope] = {}
+        self.sending_files: dict[bool, trio.CancelScope] = {}
+        self.files: FileRequests | None = None
         self.arrived = trio.Event()
         self.dialling = trio.CancelScope()
         self.stirred = trio.Event()
@@ -146,7 +155,7 @@ class _Contact:
 class _SharedHost:
     """The host of a node, with the transports of its coalitions. It gives each new stream to the one that is meant."""
 
-    def __init__(self, host: BasicHost) -> None:
+    def __init__(self, host: BasicHost, *, relays_files: bool) -> None:
         network = host.get_network()
         if not isinstance(network, MembersSwarm):
             raise LocalProtocolError("a host without a swarm of members")
@@ -154,10 +163,12 @@ class _SharedHost:
         self.transports: list[Libp2pTransport] = []
         self.guests = Libp2pGuests(host, network)
         self.circuits = Circuits(host, network, lambda a, b: any(t.has(a, b) for t in self.transports))
+        self.consents = RelayConsents(host, network, agrees=relays_files)
         network.on_inbound = self._on_inbound
         # The peer may be the relay for each other node of the coalitions that we share, and we may be its relay.
         network.circuits_with = lambda peer_id: sum(2 * (t.nodes() - 2) for t in self.knowing(peer_id))
         host.set_stream_handler(PROTOCOL, self._accept)
+        host.set_stream_handler(FILES, self._accept_files)
 
     def add(self, transport: Libp2pTransport) -> None:
         self.transports.append(transport)
@@ -197,6 +208,28 @@ class _SharedHost:
         finally:
             await pipe.abandon()
 
+    async def _accept_files(self, stream: INetStream) -> None:
+        """As `_accept`, for files."""
+        conn, pipe = stream.muxed_conn, PacedStream(stream)
+        try:
+            coalition = await first_bytes(pipe, DIGEST_BYTES)
+            meant = [t for t in self.knowing(conn.peer_id) if (t.coalition or NO_COALITION) == coalition]
+            if not meant:
+                return
+            if await self._may_carry_files(conn):
+                await meant[0].answer_files_on(conn.peer_id, pipe, relayed=is_relayed(conn))
+            else:
+                await pipe.write(UNWILLING)
+                await wait_for_reset(pipe)
+        finally:
+            await pipe.abandon()
+
+    async def _may_carry_files(self, conn: IMuxedConn) -> bool:
+        for circuit in self.circuits.all_to(conn.peer_id):
+            if circuit.carries(conn):
+                return await self.consents.agrees(circuit.neighbour)
+        return not is_relayed(conn)
+
 
 class Libp2pTransport:
     """The transport of one node in one coalition. It works while `run` runs, and `run` may run only once.
@@ -210,6 +243,7 @@ class Libp2pTransport:
         gossip: None for a node without gossip.
         coalition: the id of the coalition. Without it, streams name no coalition.
         proxy: opens the TCP connections to peers.
+        relays_files: announce that files may pass this node's circuits.
 
     Raises:
         ConfigError: the seed or an address is malformed.
@@ -227,8 +261,12 @@ class Libp2pTransport:
         gossip: GossipSettings | None = None,
         coalition: bytes | None = None,
         proxy: Connect = trio.open_tcp_stream,
+        relays_files: bool = False,
     ) -> None:
-        self._shared = _SharedHost(new_host(seed, security, proxy)) if isinstance(seed, bytes) else seed
+        if isinstance(seed, bytes):
+            seed = _SharedHost(new_host(seed, security, proxy), relays_files=relays_files)
+        self._shared = seed
+        self._files_handler: Handler = no_files
         self._host, self._swarm = self._shared.host, self._shared.swarm
         self.coalition = coalition
         self._key = self._host.get_public_key().to_bytes()
@@ -309,6 +347,24 @@ class Libp2pTransport:
             raise RequestError(Reason.UNREACHABLE, peer)
         return await asking.request(payload, timeout_s)
 
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        contact = self._contacts.get(peer)
+        if contact is None:
+            raise RequestError(Reason.NOT_A_MEMBER, peer)
+        if contact.files is None:
+            raise RequestError(Reason.UNREACHABLE, peer)
+        return await contact.files.request(payload, timeout_s, relayed=contact.asking is None)
+
+    def serve_files(self, handler: Handler) -> None:
+        self._files_handler = handler
+
+    def unwilling_relays(self) -> dict[PeerName, PeerName]:
+        return {
+            name: relay
+            for name, relay in self.relayed().items()
+            if all(map(self._shared.consents.has_refused, self._relays_to(self._contacts[name])))
+        }
+
     async def receive(
         self,
         guest_key: bytes,
@@ -377,6 +433,8 @@ class Libp2pTransport:
             return
         up = contact.asking is not None or contact.relayed is not None
         self._set_presence(contact.peer.name, up=up)
+        if came:
+            self._ask_for_consents(contact)
         for other in self._contacts.values():
             if other is contact or other.asking is not None:
                 continue
@@ -386,12 +444,20 @@ class Libp2pTransport:
                 # Another relay may have come up during the pause.
                 other.arrived.set()
 
+    def _ask_for_consents(self, contact: _Contact) -> None:
+        """Ask possible relays whether they carry files, for `unwilling_relays`. Without a circuit, nobody is asked."""
+        if self._nursery is None:
+            return
+        if self.relayed():
+            for relay in [contact.peer_id] if contact.asking else self._relays_to(contact):
+                self._nursery.start_soon(self._shared.consents.agrees, relay)
+
     def _forget(self, name: PeerName, contact: _Contact) -> None:
         del self._contacts[name]
         del self._by_id[contact.peer_id]
         self._set_presence(name, up=False)
         contact.scope.cancel()
-        for scope in contact.answering.values():
+        for scope in (*contact.answering.values(), *contact.sending_files.values()):
             scope.cancel()
         if not self._shared.knowing(contact.peer_id):
             self._swarm.members -= {contact.peer_id}
@@ -431,12 +497,63 @@ class Libp2pTransport:
         if contact.answering.get(relayed) is scope:
             del contact.answering[relayed]
 
+    async def answer_files_on(self, peer_id: PeerId, pipe: PacedStream, *, relayed: bool) -> None:
+        """As `answer_on`, for files."""
+        contact = self._by_id.get(peer_id)
+        if contact is None:
+            return
+        if relayed in contact.sending_files:
+            contact.sending_files[relayed].cancel()
+        bounds = replace(self._bounds, in_flight=FILE_REQUESTS_MAX)
+        with trio.CancelScope() as contact.sending_files[relayed]:
+            await pipe.write(ACCEPTED)
+            await AnswerStream(contact.peer.name, pipe, self._answer_files, bounds, waits=True).run()
+
+    async def _answer_files(self, peer: PeerName, payload: bytes) -> bytes:
+        return await self._files_handler(peer, payload)
+
+    def _relays_to(self, contact: _Contact) -> list[PeerId]:
+        """The relays of the circuits to a peer, and then the other nodes that may be able to relay."""
+        used = [circuit.neighbour for circuit in self._shared.circuits.all_to(contact.peer_id)]
+        return list(dict.fromkeys(used + [relay.peer_id for relay in self._possible_relays(contact)]))
+
+    def _possible_relays(self, contact: _Contact) -> list[_Contact]:
+        return [c for c in self._contacts.values() if c.asking and self.has(c.peer_id, contact.peer_id)]
+
+    async def _route_files(
+        self, contact: _Contact, nursery: trio.Nursery
+    ) -> tuple[INetConn | None, PeerName]:
+        """The direct connection, or else a circuit through a relay that agrees, with the relay's name."""
+        circuits, peer_id = self._shared.circuits, contact.peer_id
+        if contact.asking is not None:
+            return direct(self._swarm, peer_id), ""
+        if contact.relayed is None:
+            raise RequestError(Reason.UNREACHABLE, contact.peer.name)
+        for relay in self._relays_to(contact):
+            if await self._shared.consents.agrees(relay):
+                await circuits.open(relay, peer_id, nursery, for_files=True)
+                if (circuit := circuits.to(peer_id, relay)) is not None:
+                    names = (transport.name_of(relay) for transport in self._shared.knowing(relay))
+                    return circuit.conn, next(filter(None, names), "")
+        # The circuit may have ended meanwhile.
+        name = self.relayed().get(contact.peer.name, "")
+        raise RequestError(
+            Reason.RELAY_UNWILLING if name else Reason.UNREACHABLE, contact.peer.name, relay=name
+        )
+
     async def _keep_streams(self, contact: _Contact) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
         with contact.scope:
             async with trio.open_nursery() as nursery:
+                route = partial(self._route_files, contact, nursery)
+                coalition = self.coalition or NO_COALITION
+                contact.files = FileRequests(contact.peer.name, coalition, self._bounds, nursery, route)
                 nursery.start_soon(self._keep_relayed, contact, nursery)
-                await self._keep_direct(contact)
+                try:
+                    await self._keep_direct(contact)
+                finally:
+                    # Requests for files see by this that the nursery takes no more streams.
+                    nursery.cancel_scope.cancel()
 
     async def _keep_direct(self, contact: _Contact) -> None:
         failures = 0
@@ -539,7 +656,7 @@ class Libp2pTransport:
             while circuits.to(peer_id) is None:
                 await contact.stirred.wait()
                 contact.stirred = trio.Event()
-        relays = [c for c in self._contacts.values() if c.asking and self.has(c.peer_id, peer_id)]
+        relays = self._possible_relays(contact)
         self._rng.shuffle(relays)
         relays.sort(key=lambda c: (contact.tried.get(c.peer_id, -math.inf), not c.peer.addresses))
         for relay in relays[:RELAYS_TRIED_MAX]:

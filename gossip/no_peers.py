@@ -38,6 +38,15 @@ class NoPeers:
         await trio.lowlevel.checkpoint()
         raise RequestError(Reason.UNREACHABLE, peer)
 
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        return await self.request(peer, payload, timeout_s=timeout_s)
+
+    def serve_files(self, handler: Handler) -> None:
+        pass
+
+    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+        return {}
+
     async def receive(
         self,
         guest_key: bytes,  # noqa: ARG002

@@ -63,6 +63,8 @@ class _Outbox:
         self._frames: deque[bytes] = deque()
         self._in_write = 0
         self._writer = trio.lowlevel.ParkingLot()
+        self.written = trio.lowlevel.ParkingLot()
+        """Wakes its tasks after each write."""
 
     @property
     def backlog(self) -> int:
@@ -93,6 +95,9 @@ class _Outbox:
             self._in_write = len(batch)
             await self._stream.write(b"".join(batch))
             self._in_write = 0
+            # An idle stream must not keep its last answer in memory.
+            batch.clear()
+            self.written.unpark_all()
 
 
 class _Pending:
@@ -204,9 +209,16 @@ class RequestStream:
 
 
 class AnswerStream:
-    """The answering end of a stream."""
+    """The answering end of a stream.
 
-    def __init__(self, peer: PeerName, stream: ByteStream, handler: Handler, bounds: Bounds) -> None:
+    Args:
+        waits: a request beyond `bounds.in_flight` stops the reading until an answer is written, and is not refused.
+    """
+
+    def __init__(
+        self, peer: PeerName, stream: ByteStream, handler: Handler, bounds: Bounds, *, waits: bool = False
+    ) -> None:
+        self._waits = waits
         self._peer = peer
         self._stream = stream
         self._handler = handler
@@ -228,6 +240,9 @@ class AnswerStream:
             for frame in reader.feed(data):
                 if frame.kind is not FrameKind.REQUEST:
                     raise DecodeError("an answer on a stream that the peer opened")
+                if self._waits:
+                    while self._working + self._outbox.backlog >= self._bounds.in_flight:
+                        await self._outbox.written.park()
                 # A request counts as open until its answer is written, so a peer that does not read gets no more work.
                 backlog = self._outbox.backlog
                 if self._working + backlog < self._bounds.in_flight:

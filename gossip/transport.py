@@ -33,6 +33,8 @@ PEERS_MAX: Final = 256
 """Peers of one node: each holds a task, two streams and their buffers."""
 EVENTS_MAX: Final = 1_024
 """Events that a subscriber may leave unread: four changes of every peer."""
+FILE_REQUESTS_MAX: Final = 4
+"""Requests for files that are open with one peer in one coalition. Each end holds the answer of each in memory."""
 
 
 class Reason(StrEnum):
@@ -52,15 +54,21 @@ class Reason(StrEnum):
     """The peer's handler failed. Its own log says why."""
     NOT_A_MEMBER = "not_a_member"
     """The name is not among the peers. Nothing was sent."""
+    UNSUPPORTED = "unsupported"
+    """The peer runs a release without the stream for files. Nothing was sent."""
+    RELAY_UNWILLING = "relay_unwilling"
+    """The only way to the peer is a relay that has not agreed to carry files. Nothing was sent."""
 
 
 class RequestError(TransportError):
-    """A request got no answer. `reason` is a stable code."""
+    """A request got no answer. `reason` is a stable code. For `RELAY_UNWILLING`, `relay` names the relay."""
 
-    def __init__(self, reason: Reason, peer: PeerName, detail: str = "") -> None:
+    def __init__(self, reason: Reason, peer: PeerName, detail: str = "", *, relay: PeerName = "") -> None:
         super().__init__(f"{reason}: {peer}{': ' if detail else ''}{detail}")
         self.reason = reason
         self.peer = peer
+        self.detail = detail
+        self.relay = relay
 
 
 class Fault(StrEnum):
@@ -163,6 +171,27 @@ class Transport(Protocol):
         """
         ...
 
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        """As `request`, but on a stream of its own for long answers. Its failures do not affect other requests.
+
+        If `FILE_REQUESTS_MAX` requests are open with this peer, it waits for one of them to end.
+
+        Args:
+            timeout_s: the longest time without any data on this stream.
+
+        Raises:
+            RequestError: there was no answer; `reason` says why.
+        """
+        ...
+
+    def serve_files(self, handler: Handler) -> None:
+        """Set the handler of peers' `request_files`, at any time. Without a handler, such requests fail."""
+        ...
+
+    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+        """The peers that are reached through a relay while no connected node agrees to relay files, with that relay."""
+        ...
+
     def connected(self) -> frozenset[PeerName]:
         """The peers that can be asked at this moment."""
         ...
@@ -229,6 +258,13 @@ class Presence:
                 # The subscriber is too slow, or gone. It would not notice a missing event, but it notices the end.
                 subscriber.close()
                 self._subscribers.remove(subscriber)
+
+
+async def no_files(peer: PeerName, payload: bytes) -> bytes:
+    """The handler of requests for files until `serve_files` sets another."""
+    del payload
+    await trio.lowlevel.checkpoint()
+    raise RequestError(Reason.FAILED, peer, "this node does not serve files")
 
 
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:

@@ -110,6 +110,7 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
         gossip=gossip,
         coalition=house.file.coalition,
         proxy=connector(house.home.path, house.config),
+        relays_files=house.config.relay_tables,
     )
 
 

@@ -94,6 +94,7 @@ class PeerConnection:
         since: when it connected, or when it was lost, in whole seconds since 1970; 0 if it never connected.
         fault: what is wrong with its connection, if that is known.
         relay, dialled: the relay of its connection, and whether this node dialled it, when the node last looked.
+        is_relay_unwilling: tables cannot travel, because no relay has agreed to carry them.
     """
 
     connected: bool
@@ -101,6 +102,7 @@ class PeerConnection:
     fault: PeerFault | None = None
     relay: PeerName = ""
     dialled: bool = False
+    is_relay_unwilling: bool = False
 
 
 class PeerTracker:
@@ -147,4 +149,9 @@ class PeerTracker:
         transport = self._transport
         if transport is None or name not in transport.connected():
             return seen
-        return replace(seen, relay=transport.relayed().get(name, ""), dialled=name in transport.dialled())
+        return replace(
+            seen,
+            relay=transport.relayed().get(name, ""),
+            dialled=name in transport.dialled(),
+            is_relay_unwilling=name in transport.unwilling_relays(),
+        )

@@ -55,6 +55,8 @@ WAIT_S_MAX: Final = 600
 """The longest that one call of the local API may wait."""
 PEERS_MAX: Final = 256
 """Peers whose addresses may be overridden. A node connects to as many."""
+SHARES_BYTES_MAX: Final = 10**15
+"""A petabyte: more than a node's disk, and exact as a number in JSON."""
 WITHHELD_DAYS_MAX: Final = 3_650
 SESSION_HOURS_MAX: Final = 30 * 24
 PATH_BYTES_MAX: Final = 1_024
@@ -229,6 +231,19 @@ class Config:
         _Flag,
         "Announce new records by gossip. Without gossip, they reach other nodes some seconds later.",
     ] = True
+    relay_tables: Annotated[
+        _Flag,
+        "Let shared tables pass through this node between members that cannot reach each other.",
+        "The node cannot read these tables, and does not store them.",
+        _Example(value=True),
+    ] = False
+    shares_bytes_max: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=SHARES_BYTES_MAX),
+        TomlFormat(f"an integer from 0 to {SHARES_BYTES_MAX}"),
+        "The bytes of disk that the node may use for the files of the tables that it shares.",
+        _Example(20_000_000_000),
+    ] = 20_000_000_000
     store: Annotated[
         Path,
         TomlFormat(f"the path of a file, {_PATH_FORM}", _path),

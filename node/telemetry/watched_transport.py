@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from typing import Final, Protocol
 
 import trio
@@ -96,9 +96,21 @@ class WatchedTransport:
         await self._transport.run(task_status=task_status)
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        return await self._counted(payload, self._transport.request(peer, payload, timeout_s=timeout_s))
+
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        return await self._counted(payload, self._transport.request_files(peer, payload, timeout_s=timeout_s))
+
+    def serve_files(self, handler: Handler) -> None:
+        self._transport.serve_files(watched_handler(handler, self._metrics))
+
+    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+        return self._transport.unwilling_relays()
+
+    async def _counted(self, payload: bytes, answering: Awaitable[bytes]) -> bytes:
         result = "cancelled"
         try:
-            answer = await self._transport.request(peer, payload, timeout_s=timeout_s)
+            answer = await answering
             result = "answered"
             self._metrics.bytes.add("received", by=len(answer))
         except RequestError as exc:

@@ -17,6 +17,7 @@ import trio
 from comity.gossip.gossip import GossipMessage, Listener, RateLimit, pace_taken
 from comity.gossip.guests import GuestHandler
 from comity.gossip.transport import (
+    FILE_REQUESTS_MAX,
     Bounds,
     Handler,
     Peer,
@@ -27,6 +28,7 @@ from comity.gossip.transport import (
     Reason,
     RequestError,
     check_peers,
+    no_files,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError
 from comity.protocol.limits import NOTICE_BYTES_MAX
@@ -109,6 +111,7 @@ class MemoryNetwork:
 class _Call:
     """A request whose answer is awaited; an empty outcome says that the connection ended."""
 
+    is_for_files: bool = False
     outcome: bytes | Reason | None = None
     done: trio.Event = field(default_factory=trio.Event)
 
@@ -145,11 +148,14 @@ class MemoryTransport:
         self.key = key
         self._network = network
         self._handler = handler
+        self._files_handler: Handler = no_files
+        self.unwilling: dict[PeerName, PeerName] = {}
+        """A test may name peers here that are behind a relay that does not carry files, each with that relay."""
         self._bounds = bounds if bounds is not None else Bounds()
         self._peers: dict[PeerName, Peer] = {}
         self._links: dict[PeerName, MemoryTransport] = {}
         self._calls: dict[PeerName, set[_Call]] = {}
-        self._places: dict[PeerName, trio.CapacityLimiter] = {}
+        self._places: dict[tuple[PeerName, bool], trio.CapacityLimiter] = {}
         self._working: dict[bytes, int] = {}
         self._presence = Presence()
         self._nursery: trio.Nursery | None = None
@@ -232,6 +238,20 @@ class MemoryTransport:
         self._network.settle()
 
     async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        return await self._ask(peer, payload, timeout_s, _Call())
+
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        if peer in self.unwilling:
+            raise RequestError(Reason.RELAY_UNWILLING, peer, relay=self.unwilling[peer])
+        return await self._ask(peer, payload, timeout_s, _Call(is_for_files=True))
+
+    def serve_files(self, handler: Handler) -> None:
+        self._files_handler = handler
+
+    def unwilling_relays(self) -> dict[PeerName, PeerName]:
+        return dict(self.unwilling)
+
+    async def _ask(self, peer: PeerName, payload: bytes, timeout_s: float, call: _Call) -> bytes:
         if peer not in self._peers:
             raise RequestError(Reason.NOT_A_MEMBER, peer)
         if len(payload) > self._bounds.frame_bytes:
@@ -239,10 +259,10 @@ class MemoryTransport:
         remote = self._links.get(peer)
         if remote is None:
             raise RequestError(Reason.UNREACHABLE, peer)
-        call = _Call()
         calls = self._calls.setdefault(peer, set())
         calls.add(call)
-        places = self._places.setdefault(peer, trio.CapacityLimiter(self._bounds.in_flight))
+        allowed = FILE_REQUESTS_MAX if call.is_for_files else self._bounds.in_flight
+        places = self._places.setdefault((peer, call.is_for_files), trio.CapacityLimiter(allowed))
         try:
             with trio.move_on_after(max(0.0, timeout_s)) as deadline:
                 async with places:
@@ -288,8 +308,10 @@ class MemoryTransport:
         name = next((peer.name for peer in self._peers.values() if peer.transport_key == sender.key), None)
         if not await self._network.carry() or name is None or self._links.get(name) is not sender:
             return
-        if self._working.get(sender.key, 0) >= self._bounds.in_flight:
-            outcome: bytes | Reason = Reason.BUSY
+        if call.is_for_files:
+            outcome = await self._answer(self._files_handler, name, payload)
+        elif self._working.get(sender.key, 0) >= self._bounds.in_flight:
+            outcome = Reason.BUSY
         else:
             outcome = await self._work(name, sender.key, payload)
         if await self._network.carry():
@@ -298,10 +320,14 @@ class MemoryTransport:
     async def _work(self, name: PeerName, key: bytes, payload: bytes) -> bytes | Reason:
         self._working[key] = self._working.get(key, 0) + 1
         try:
-            answer = await self._handler(name, payload)
+            return await self._answer(self._handler, name, payload)
+        finally:
+            self._working[key] -= 1
+
+    async def _answer(self, handler: Handler, name: PeerName, payload: bytes) -> bytes | Reason:
+        try:
+            answer = await handler(name, payload)
         except Exception:  # noqa: BLE001  as on the real road: a handler's fault ends one request and no more
             _log.exception("handler_failed", extra={"peer": name})
             return Reason.FAILED
-        finally:
-            self._working[key] -= 1
         return answer if len(answer) <= self._bounds.frame_bytes else Reason.TOO_LARGE

@@ -1,0 +1,189 @@
+"""The stream for files: opens it on demand, limits its open requests, times out silence, and paces its data.
+
+Files share a connection with votes. So the stream keeps little data on the way, and its end spares the connection.
+
+Spec: docs/spec/peer.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+from libp2p.abc import INetConn, INetStream
+from libp2p.custom_types import TProtocol
+from libp2p.stream_muxer.yamux.yamux import DEFAULT_WINDOW_SIZE
+
+from comity.gossip.libp2p_coalitions import ACCEPTED, first_bytes
+from comity.gossip.libp2p_host import SILENCE_S, UNREAD_BYTES_MAX, WINDOW_BYTES, MuxedByteStream, is_relayed
+from comity.gossip.libp2p_relay import PIECE_BYTES, UnknownProtocolError, open_stream
+from comity.gossip.streams import RequestStream
+from comity.gossip.transport import FILE_REQUESTS_MAX, Bounds, PeerName, Reason, RequestError
+from comity.protocol.errors import TransportError
+
+FILES: Final = TProtocol("/comity/files/1.0.0")
+"""Streams for files. They begin with the id of their coalition."""
+UNWILLING: Final = b"\x02"
+"""The reply in place of `ACCEPTED` if the stream passes a relay that has not agreed to carry files."""
+QUEUE_S: Final = 0.5
+"""The window is the data that has arrived in this time. So a vote waits about as long on a slow link."""
+WINDOW_BYTES_MIN: Final = 131_072
+"""The narrowest window: two pieces, so that one can travel while the other is confirmed."""
+POLL_S: Final = 0.005
+"""The pause of a writer whose window is used up. yamux has no event for a wider window."""
+PROLONG_S: Final = 0.05
+"""Arriving data moves the deadlines of the waiting requests at most so often."""
+
+
+class PacedStream(MuxedByteStream):
+    """A stream whose window follows the speed of the link, and whose cancelled writes leave the connection intact.
+
+    Args:
+        on_data: called when data has arrived, or a piece of a long write has left.
+    """
+
+    def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
+        super().__init__(stream)
+        self._on_data = on_data
+        # Data beyond the window of a circuit would only wait in front of votes.
+        self._widest = WINDOW_BYTES if is_relayed(stream.muxed_conn) else UNREAD_BYTES_MAX
+        self._granted = DEFAULT_WINDOW_SIZE
+        self._arrivals: deque[tuple[float, int]] = deque(maxlen=self._widest // 1_024)
+        self._total = 0
+
+    async def _renew_window(self, count: int) -> None:
+        self._on_data()
+        now = trio.current_time()
+        self._arrivals.append((now, self._total))
+        self._total += count
+        self._granted -= count
+        while self._arrivals[0][0] < now - QUEUE_S:
+            self._arrivals.popleft()
+        window = min(self._widest, max(WINDOW_BYTES_MIN, self._total - self._arrivals[0][1]))
+        credit = window - self._granted
+        if credit >= window // 4:
+            self._granted = window
+            with trio.move_on_after(SILENCE_S, shield=True):
+                await self._credit(credit)
+
+    async def write(self, data: bytes) -> None:
+        start = 0
+        while start < len(data):
+            # yamux itself would give up after five seconds without a window.
+            while self._muxed.send_window <= 0:
+                if self._muxed.closed:
+                    raise TransportError("the stream is closed")
+                await trio.sleep(POLL_S)
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if start:
+                self._on_data()
+            piece = data[start : start + min(PIECE_BYTES, self._muxed.send_window)]
+            # A circuit cannot continue after a message that was encrypted, but not sent whole.
+            with trio.move_on_after(SILENCE_S, shield=True) as stalled:
+                await super().write(piece)
+            if stalled.cancelled_caught:
+                raise TransportError("the connection takes no data")
+            start += len(piece)
+
+
+@dataclass
+class _Opening:
+    """One stream, from the wish for it to its end. `outcome` holds when `done` is set."""
+
+    outcome: RequestStream | RequestError
+    done: trio.Event = field(default_factory=trio.Event)
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class FileRequests:
+    """Our requests for files to one peer in one coalition.
+
+    Args:
+        nursery: runs the streams.
+        route: returns a connection that may carry files, and the name of its relay. It raises `RequestError` otherwise.
+    """
+
+    def __init__(
+        self,
+        peer: PeerName,
+        coalition: bytes,
+        bounds: Bounds,
+        nursery: trio.Nursery,
+        route: Callable[[], Awaitable[tuple[INetConn | None, PeerName]]],
+    ) -> None:
+        self._peer, self._coalition, self._bounds = peer, coalition, bounds
+        self._nursery, self._route = nursery, route
+        self._places = trio.Semaphore(FILE_REQUESTS_MAX)
+        self._streams: dict[bool, _Opening] = {}
+        self._timeouts: dict[trio.CancelScope, float] = {}
+        self._prolonged = -math.inf
+
+    async def request(self, payload: bytes, timeout_s: float, *, relayed: bool) -> bytes:
+        """Ask once. See `Transport.request_files`. A stream on a circuit stays beside a newer, direct stream."""
+        with trio.move_on_after(max(0.0, timeout_s)) as silence:
+            self._timeouts[silence] = timeout_s
+            try:
+                async with self._places:
+                    stream = await self._stream(relayed=relayed)
+                    return await stream.request(payload, math.inf)
+            finally:
+                del self._timeouts[silence]
+        if not self._timeouts:
+            while self._streams:
+                self._streams.popitem()[1].scope.cancel()
+        raise RequestError(Reason.TIMEOUT, self._peer, f"no data for {timeout_s:g} s")
+
+    def _prolong(self) -> None:
+        now = trio.current_time()
+        if now >= self._prolonged + PROLONG_S:
+            self._prolonged = now
+            for silence, timeout_s in self._timeouts.items():
+                silence.deadline = now + PROLONG_S + timeout_s
+
+    async def _stream(self, *, relayed: bool) -> RequestStream:
+        if self._nursery.cancel_scope.cancel_called:
+            raise RequestError(Reason.CLOSED, self._peer)
+        if relayed not in self._streams:
+            self._streams[relayed] = _Opening(RequestError(Reason.CLOSED, self._peer))
+            self._nursery.start_soon(self._carry, self._streams[relayed])
+        opening = self._streams[relayed]
+        await opening.done.wait()
+        outcome = opening.outcome
+        if isinstance(outcome, RequestError):
+            raise RequestError(outcome.reason, self._peer, outcome.detail, relay=outcome.relay)
+        return outcome
+
+    async def _carry(self, opening: _Opening) -> None:
+        """Open a stream, and carry requests until it ends. No single request can cancel this halfway."""
+        pipe: PacedStream | None = None
+        try:
+            conn, relay = await self._route()
+            pipe = PacedStream(await open_stream(conn, [FILES]), self._prolong)
+            await self._name_coalition(pipe, relay)
+            opening.outcome = stream = RequestStream(self._peer, pipe, self._bounds)
+            opening.done.set()
+            with opening.scope:
+                await stream.run()
+        except RequestError as exc:
+            opening.outcome = exc
+        except UnknownProtocolError:
+            opening.outcome = RequestError(Reason.UNSUPPORTED, self._peer, "its release cannot send files")
+        except TransportError as exc:
+            opening.outcome = RequestError(Reason.UNREACHABLE, self._peer, str(exc))
+        finally:
+            self._streams = {key: other for key, other in self._streams.items() if other is not opening}
+            opening.done.set()
+            if pipe is not None:
+                await pipe.abandon()
+
+    async def _name_coalition(self, pipe: PacedStream, relay: PeerName) -> None:
+        await pipe.write(self._coalition)
+        reply = await first_bytes(pipe, len(ACCEPTED))
+        if reply == UNWILLING:
+            raise RequestError(Reason.RELAY_UNWILLING, self._peer, "said by the peer", relay=relay)
+        if reply != ACCEPTED:
+            raise TransportError("the peer has not accepted the stream for files")

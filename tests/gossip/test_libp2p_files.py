@@ -1,0 +1,311 @@
+"""The stream for files: its limits and timeouts, its failures beside votes, and the consent of relays."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from random import Random
+
+import pytest
+import trio
+
+from comity.gossip import libp2p_files, libp2p_transport
+from comity.gossip.libp2p_files import FILES, WINDOW_BYTES_MIN
+from comity.gossip.libp2p_host import peer_id_of
+from comity.gossip.libp2p_transport import Libp2pTransport
+from comity.gossip.transport import FILE_REQUESTS_MAX, Handler, Peer, Reason, RequestError
+from ears import echo
+from roads import DEADLINE_S, Road, Site, drain, name_of, seed_of
+from waiting import Wait
+
+pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
+PART = os.urandom(2 * 1_048_576)
+PATIENCE_S = 30.0
+SHORT_S = 0.7
+
+
+@pytest.fixture(autouse=True)
+def short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(libp2p_transport, "TURN_S", 0.1)
+    monkeypatch.setattr(libp2p_transport, "DIRECT_FIRST_S", 0.02)
+
+
+async def part(_peer: str, payload: bytes) -> bytes:
+    return payload + PART
+
+
+async def fetch(asker: Site, other: Site, payload: bytes = b"", timeout_s: float = DEADLINE_S) -> bytes:
+    return await asker.transport.request_files(other.name, payload, timeout_s=timeout_s)
+
+
+async def fails(reason: Reason, request: Awaitable[bytes]) -> RequestError:
+    with pytest.raises(RequestError) as caught:
+        await request
+    assert caught.value.reason is reason
+    return caught.value
+
+
+async def until(condition: Callable[[], object]) -> None:
+    wait = Wait(PATIENCE_S)
+    while not condition():
+        await wait.let_run()
+
+
+async def started(nursery: trio.Nursery, name: str, **more) -> Site:
+    transport = Libp2pTransport(seed_of(name), ["/ip4/127.0.0.1/tcp/0"], echo, Random(name), **more)
+    transport.serve_files(part)
+    site = Site(name, transport, lambda: transport.addresses)
+    await nursery.start(site.run)
+    return site
+
+
+def introduce(ends: list[Site], *relays: Site) -> None:
+    peers = [*(Peer(end.name, end.key) for end in ends), *(relay.peer for relay in relays)]
+    for site in (*ends, *relays):
+        site.transport.set_peers([peer for peer in peers if peer.name != site.name])
+
+
+async def behind_hub(nursery: trio.Nursery, *, agrees: bool) -> tuple[Site, Site, Site]:
+    north, south = await started(nursery, "north"), await started(nursery, "south")
+    hub = await started(nursery, "hub", relays_files=agrees)
+    introduce([north, south], hub)
+    await north.sees(south)
+    await south.sees(north)
+    return north, south, hub
+
+
+class Held:
+    """A handler that answers when it is released."""
+
+    def __init__(self) -> None:
+        self.arrived: list[bytes] = []
+        self.released = trio.Event()
+
+    async def __call__(self, _peer: str, payload: bytes) -> bytes:
+        self.arrived.append(payload)
+        await self.released.wait()
+        return payload
+
+
+class Link:
+    """A link on the loopback that buffers without a limit, and passes `rate` bytes a second in each direction."""
+
+    def __init__(self, rate: float) -> None:
+        self.rate = rate
+        self.queued = self.passed = 0
+
+    async def between(self, nursery: trio.Nursery, handler: Handler) -> tuple[Site, Site]:
+        async def connect(host: str, port: int) -> trio.SocketStream:
+            listener = (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0]
+            async with listener:
+                near = await trio.open_tcp_stream(*listener.socket.getsockname())
+                middle = await listener.accept()
+            nursery.start_soon(self._join, middle, await trio.open_tcp_stream(host, port))
+            return near
+
+        north, south = await started(nursery, "north", proxy=connect), await started(nursery, "south")
+        south.transport.serve_files(handler)
+        introduce([north], south)
+        await north.sees(south)
+        return north, south
+
+    async def _join(self, left: trio.SocketStream, right: trio.SocketStream) -> None:
+        async with left, right, trio.open_nursery() as nursery:
+            for source, sink in ((left, right), (right, left)):
+                sending, receiving = trio.open_memory_channel[bytes](math.inf)
+                nursery.start_soon(self._take, source, sending)
+                nursery.start_soon(self._give, receiving, sink)
+
+    async def _take(self, source: trio.SocketStream, sending: trio.MemorySendChannel[bytes]) -> None:
+        with suppress(trio.BrokenResourceError):
+            async for data in source:
+                self.queued += len(data)
+                await sending.send(data)
+
+    async def _give(self, receiving: trio.MemoryReceiveChannel[bytes], sink: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            async for data in receiving:
+                with trio.move_on_after(len(data) / self.rate):
+                    await trio.sleep_forever()
+                self.queued, self.passed = self.queued - len(data), self.passed + len(data)
+                await sink.send_all(data)
+
+
+@pytest.mark.quick
+async def test_files_have_a_handler_of_their_own(road: Road) -> None:
+    north, south = await road.pair(echo, echo)
+    await fails(Reason.FAILED, fetch(north, south))
+    south.transport.serve_files(part)
+    assert await fetch(north, south, b"first") == b"first" + PART
+    assert await north.ask(south, b"vote") == b"vote"
+    await fails(Reason.NOT_A_MEMBER, north.transport.request_files(name_of("other"), b"", timeout_s=1))
+
+
+async def test_further_requests_wait_and_delay_no_vote(road: Road) -> None:
+    north, south = await road.pair(echo, echo)
+    south.transport.serve_files(held := Held())
+    async with trio.open_nursery() as nursery:
+        for _ in range(40):
+            nursery.start_soon(fetch, north, south)
+        await until(lambda: len(held.arrived) >= FILE_REQUESTS_MAX)
+        assert await north.ask(south, b"vote") == b"vote"
+        assert len(held.arrived) == FILE_REQUESTS_MAX
+        held.released.set()
+    assert len(held.arrived) == 40
+
+
+async def test_cancelled_requests_still_count_at_the_peer_and_make_nobody_busy(noise: Road) -> None:
+    north, south = await noise.pair(echo, echo)
+    south.transport.serve_files(held := Held())
+    async with trio.open_nursery() as nursery:
+        for _ in range(FILE_REQUESTS_MAX):
+            nursery.start_soon(fetch, north, south)
+        await until(lambda: len(held.arrived) == FILE_REQUESTS_MAX)
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fetch, north, south, b"later")
+        for _ in range(5):
+            await north.ask(south, b"vote")
+        assert b"later" not in held.arrived
+        held.released.set()
+
+
+async def test_timeouts_end_the_stream_and_keep_the_connection(noise: Road) -> None:
+    north, south = await noise.pair(echo, echo)
+    south.transport.serve_files(Held())
+    events = north.transport.subscribe()
+    for _ in range(FILE_REQUESTS_MAX):
+        await fails(Reason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
+    south.transport.serve_files(part)
+    assert await fetch(north, south) == PART
+    assert [event.up for event in drain(events)] == [True]
+
+
+async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nursery: trio.Nursery) -> None:
+    link = Link(rate=len(PART) / (2 * SHORT_S))
+    north, south = await link.between(nursery, echo)
+    # The last window of a long request travels without a sign of progress.
+    assert await fetch(north, south, PART, 1.5 * SHORT_S) == PART
+    link.rate = 1e-3
+    with trio.fail_after(DEADLINE_S):
+        await fails(Reason.TIMEOUT, fetch(north, south, timeout_s=SHORT_S))
+
+
+async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.Nursery) -> None:
+    link = Link(rate=2 * WINDOW_BYTES_MIN)
+    north, south = await link.between(nursery, part)
+    async with trio.open_nursery() as transfer:
+        transfer.start_soon(fetch, north, south)
+        await until(lambda: link.passed > 4 * WINDOW_BYTES_MIN)
+        assert link.queued < 3 * WINDOW_BYTES_MIN
+        assert await north.ask(south, b"vote") == b"vote"
+        transfer.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_streams_that_end_in_the_middle_of_an_answer_keep_the_connection(
+    noise: Road, nursery: trio.Nursery, *, is_relayed: bool
+) -> None:
+    sites = await (behind_hub(nursery, agrees=True) if is_relayed else noise.pair(echo, echo))
+    north, south = sites[:2]
+    south.transport.serve_files(part)
+    events, rng = north.transport.subscribe(), Random(1)
+    for _ in range(25):
+        async with trio.open_nursery() as transfer:
+            await fetch(north, south)
+            transfer.start_soon(fails, Reason.CLOSED, _fetch_for_ever(north, south))
+            for _ in range(rng.randrange(200)):
+                await trio.lowlevel.checkpoint()
+            south.transport._contacts[north.name].sending_files[is_relayed].cancel()
+        assert await north.ask(south, b"vote") == b"vote"
+    assert all(event.up for event in drain(events))
+
+
+async def _fetch_for_ever(asker: Site, other: Site) -> bytes:
+    while True:
+        await fetch(asker, other)
+
+
+async def test_a_peer_that_restarts_closes_the_request_and_answers_the_next(noise: Road) -> None:
+    north, south = await noise.pair(echo, echo)
+    south.transport.serve_files(held := Held())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fails, Reason.CLOSED, fetch(north, south))
+        await until(lambda: held.arrived)
+        await south.stop()
+    await north.sees(south, up=False)
+    await fails(Reason.UNREACHABLE, fetch(north, south))
+    south = await noise.start("south", echo, again=south)
+    south.transport.serve_files(part)
+    south.transport.set_peers([north.peer])
+    await north.sees(south)
+    assert await fetch(north, south) == PART
+    await north.stop()
+    await fails(Reason.CLOSED, fetch(north, south))
+
+
+async def test_an_earlier_release_is_unsupported(noise: Road) -> None:
+    north, south = await noise.pair(echo, echo)
+    south.transport._host.remove_stream_handler(FILES)
+    await fails(Reason.UNSUPPORTED, fetch(north, south))
+    assert await north.ask(south, b"vote") == b"vote"
+
+
+async def test_each_coalition_serves_its_own_files_to_its_own_peers(nursery: trio.Nursery) -> None:
+    first, second = bytes([1]) * 32, bytes([2]) * 32
+    north, south = [await started(nursery, name, coalition=first) for name in ("north", "south")]
+    introduce([north], south)
+    asker, server = (site.transport.for_coalition(second, echo) for site in (north, south))
+    server.serve_files(held := Held())
+    held.released.set()
+    asker.set_peers([south.peer])
+    server.set_peers([north.peer])
+    for transport in (asker, server):
+        await nursery.start(transport.run)
+    await until(lambda: asker.connected() and north.transport.connected())
+    assert await asker.request_files(south.name, b"second", timeout_s=DEADLINE_S) == b"second"
+    assert await fetch(north, south) == PART
+    server.set_peers([])
+    for _ in range(2):
+        with pytest.raises(RequestError, match=r"closed|unreachable"):
+            await asker.request_files(south.name, b"dismissed", timeout_s=DEADLINE_S)
+    assert held.arrived == [b"second"]
+
+
+async def test_the_asker_sends_nothing_through_a_relay_that_has_not_agreed(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, south, hub = await behind_hub(nursery, agrees=False)
+    monkeypatch.setattr(libp2p_files, "open_stream", None)
+    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
+    assert north.transport.unwilling_relays() == {south.name: hub.name}
+    assert await north.ask(south, b"vote") == b"vote"
+
+
+async def test_the_peer_answers_nothing_through_a_relay_that_has_not_agreed(nursery: trio.Nursery) -> None:
+    north, south, hub = await behind_hub(nursery, agrees=False)
+    south.transport.serve_files(held := Held())
+    consents = north.transport._shared.consents
+    await consents.agrees(peer_id_of(hub.key))
+    consents._answers.update(dict.fromkeys(consents._answers, True))
+    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
+    assert held.arrived == []
+
+
+async def test_files_take_the_relay_that_agrees_while_votes_take_another(nursery: trio.Nursery) -> None:
+    north, south, hub = await behind_hub(nursery, agrees=False)
+    await until(north.transport.unwilling_relays)
+    willing = await started(nursery, "willing", relays_files=True)
+    introduce([north, south], hub, willing)
+    for end in (north, south):
+        await willing.sees(end)
+        await end.sees(willing)
+    assert north.transport.unwilling_relays() == {}
+    assert await fetch(north, south) == PART
+    assert await fetch(south, north) == PART
+    assert north.transport.relayed() == {south.name: hub.name}
+    await willing.stop()
+    await until(north.transport.unwilling_relays)
+    assert (await fails(Reason.RELAY_UNWILLING, fetch(north, south))).relay == hub.name
