@@ -26,6 +26,7 @@ from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.period_ends import end_periods_within
+from comity.node.api.share_service import ShareService
 from comity.node.carrying import carry
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.covered_asset_notes import reach_of, write_note
@@ -40,6 +41,7 @@ from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, Worker
 from comity.node.home.home import Home
 from comity.node.home.peer_proxy import connector
+from comity.node.home.shared_files import SharedFiles
 from comity.node.maintenance.coalition_store_repair import repair_twins
 from comity.node.notify.change_polling import Watch
 from comity.node.opening import (
@@ -306,6 +308,7 @@ class _Node:
         await self._start_servers()
         self._served.set()
         self.nursery.start_soon(self._follow_joins)
+        self.nursery.start_soon(self.sharing.follow, self.first)
 
     def _add(self, house: HomeContents, core: CoalitionCore) -> Service:
         """Put a core beside the others. Runs in the worker's thread."""
@@ -405,6 +408,7 @@ class _Node:
         await nursery.start(transport.run)
         self._has_no_port = False
         await nursery.start(service.run, transport)
+        transport.serve_files(partial(self.sharing.answer, service))
         if transport.gossip is not None and config.gossip:
             await nursery.start(GossipTask(service, transport.gossip).run)
         nursery.start_soon(part.watch.run)
@@ -493,6 +497,10 @@ class _Node:
         return Site(self.runners, self.nursery)
 
     @cached_property
+    def sharing(self) -> ShareService:
+        return ShareService(SharedFiles(self.house.home.shared_files, self.house.config.shares_bytes_max))
+
+    @cached_property
     def invitations(self) -> Invitations:
         return Invitations(self.house.home, self._inviting, self.nursery)
 
@@ -516,6 +524,7 @@ class _Node:
             part.witnessing,
             self.invitations,
             self.site,
+            self.sharing,
         )
         return RequestContext(service, dependencies)
 

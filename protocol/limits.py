@@ -115,6 +115,10 @@ CLAIMS_MAX: Final = 16
 """Claims of one appraisal: the trustworthiness vector of AR4SI has eight."""
 SEAL_BYTES: Final = 40
 """The seal of a version: 8 bytes name a secret of its writer, and 32 are a salt."""
+SHARED_SLOTS_MAX: Final = 1_024
+"""Partitions in one page of a writer's shares: less than half a megabyte."""
+FILE_RANGE_BYTES: Final = 2 * 1_048_576
+"""Bytes of shared files in one answer. Each answer is cleared anew, and is in the memory of both nodes."""
 KEYS_MAX: Final = 1_024
 """Versions whose keys one request asks for. The writer checks them in about a second, and does not vote meanwhile."""
 SIGNED_NOTE_BYTES_MAX: Final = 4_096

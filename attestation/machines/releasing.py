@@ -42,7 +42,10 @@ COPY_DECLINED: Final = "copy_declined"
 """The claim by which a person declines a copy of one version (`observed`). The parameter `reason` says why."""
 MEMBER: Final = "member"
 """The parameter that names the recipient, or `EVERYBODY`."""
-APPROVALS_NAMED_MAX: Final = 15
+WAY: Final = "way"
+THROUGH_NODE: Final = "node"
+"""The parameter and the value by which the record of a copy says that the member gets it from the writer's node."""
+APPROVALS_NAMED_MAX: Final = 14
 """Approvals that the record of a copy names. An observation has 16 parameters."""
 
 
@@ -96,7 +99,13 @@ def version_decline(author: Author, version: bytes, member: str, reason: str, at
 
 
 def release(
-    author: Author, made: AnyRecord, member: str, at: int, *approvals: bytes, claim: str = RELEASED_TO
+    author: Author,
+    made: AnyRecord,
+    member: str,
+    at: int,
+    *approvals: bytes,
+    claim: str = RELEASED_TO,
+    through_node: bool = False,
 ) -> SignedRecord:
     """Sign that a member, or `EVERYBODY`, gets a copy of a version; or, with `COPY_WAITS`, that the copy waits.
 
@@ -105,7 +114,8 @@ def release(
     """
     numbered = enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
     named = {f"approval_{number}": approval.hex() for number, approval in numbered}
-    body = Observation(salt=NO_SALT, claim=claim, parameters={MEMBER: member, **named})
+    way = {WAY: THROUGH_NODE} if through_node else {}
+    body = Observation(salt=NO_SALT, claim=claim, parameters={MEMBER: member, **named, **way})
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
 
 
@@ -114,9 +124,23 @@ def approvals_named(copy: Observation) -> list[str]:
     return [str(value) for name, value in copy.parameters.items() if name.startswith("approval_")]
 
 
-def copy_record_id(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
+def is_through_node(copy: Observation) -> bool:
+    """Whether the member of a copy's record gets the version from the writer's node, and not from an exchange."""
+    return copy.parameters.get(WAY) == THROUGH_NODE
+
+
+def _statements_on(
+    holdings: Holdings, version: AnyRecord, *, in_exchange: bool
+) -> Iterator[VerifiedRecord[Observation]]:
+    about = only(Observation, holdings.about(version.id))
+    return (record for record in about if not (in_exchange and is_through_node(record.body)))
+
+
+def copy_record_id(
+    holdings: Holdings, made: AnyRecord, member: str, *, in_exchange: bool = False
+) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
-    for record in only(Observation, holdings.about(made.id)):
+    for record in _statements_on(holdings, made, in_exchange=in_exchange):
         if (
             record.member == made.member
             and record.header.outcome == "observed"
@@ -175,9 +199,12 @@ def recipients_waited_for(holdings: Holdings, version: AnyRecord) -> list[str]:
     return recipients(holdings, version, COPY_WAITS)
 
 
-def recipients(holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO) -> list[str]:
+def recipients(
+    holdings: Holdings, version: AnyRecord, claim: str = RELEASED_TO, *, in_exchange: bool = False
+) -> list[str]:
     """The members, or `EVERYBODY`, that the writer's node names in its records of copies of a version."""
-    copies = (copy for copy in only(Observation, holdings.about(version.id)) if copy.body.claim == claim)
+    statements = _statements_on(holdings, version, in_exchange=in_exchange)
+    copies = (copy for copy in statements if copy.body.claim == claim)
     own = (copy for copy in copies if (copy.member, copy.role) == (version.member, version.role))
     return sorted({str(copy.body.parameters.get(MEMBER)) for copy in own})
 

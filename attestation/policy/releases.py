@@ -35,11 +35,16 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
 
     The first release that fits counts. Data without a class fits no release.
     """
+    return releasable_classes(policies, state.data_classes, member)
+
+
+def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], member: str) -> Releasable:
+    """As `releasable`, for data of which only the classes are known."""
     withheld: set[str] = set()
     approvals: set[str] = set()
     each_version: set[str] = set()
     for policy in policies:
-        for data_class in (state.data_classes or ("",)) if policy.releases else ():
+        for data_class in (data_classes or ("",)) if policy.releases else ():
             release = next((r for r in policy.releases if _fits(r, data_class, member)), None)
             if release is None:
                 withheld.add(data_class)

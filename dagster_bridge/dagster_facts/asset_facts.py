@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 ASSET_KEY: Final = "comity/asset"
 """You set it as metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
+SHARED: Final = "comity/shared"
+"""On a partner's asset: its writer shares it through its node. `partner_assets` sets it."""
 SET_APART: Final = "comity/set_apart"
 """For Comity's own use: marks an asset that a trial only reads, under a `comity/asset` that no policy covers."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"

@@ -401,6 +401,12 @@ def instance_of(context: dg.InputContext) -> dg.DagsterInstance | None:
     return None
 
 
+def is_default_manager(manager: object, instance: dg.DagsterInstance) -> bool:
+    """Whether an IO manager is the one that Dagster gives to definitions that name none."""
+    default = PickledValues(instance).manager
+    return type(manager) is type(default) and getattr(manager, "base_dir", None) == default.base_dir
+
+
 class PickledValues:
     """Values that are no tables, in the files in which Dagster's own IO manager keeps them for one instance.
 

@@ -14,6 +14,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import replaces_whole,
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.shared_tables import shared_tables
 from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import subjects_of
 from comity.protocol.writing.spelling import with_article
@@ -84,6 +85,11 @@ class ManagedOutput(SavedOutput):
         self.value, self.subjects = subjects_of(
             context, key, value, keeps_class=handed_over.restricted is not None
         )
+        if any(version.output.is_shared for version in self.versions):
+            self.value, tables = shared_tables(
+                context, key, self.value, [slot.partition for slot in self.slots]
+            )
+            self.send_shared(tables.get)
 
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of a stored partition; outside lakes, `UNBOUND` (no digest) if it cannot be read back or hashed.

@@ -55,6 +55,8 @@ def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[
     rows = sum(restriction.rows_withheld for restriction in restrictions)
     if columns:
         metadata[COLUMNS_WITHHELD] = dg.MetadataValue.json(columns)
+    if first.not_shared:
+        metadata[NOT_COPIED] = dg.MetadataValue.json(term_values(first.not_shared))
     if rows:
         metadata[ROWS_WITHHELD] = dg.MetadataValue.int(rows)
     return dict(metadata)

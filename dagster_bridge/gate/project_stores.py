@@ -39,13 +39,14 @@ from comity.dagster_bridge.gate.dbt_models import say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.exports import note_model
-from comity.dagster_bridge.gate.failures import Metadata, as_failures
+from comity.dagster_bridge.gate.failures import InputMissing, Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
 from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
+from comity.dagster_bridge.gate.shared_tables import comes_from_writer, is_listed_as_shared, load_shared
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
@@ -101,13 +102,32 @@ class ProjectStores:
         """
         step = cast("Gate", gate).step(context.step_context)
         key = input_key(context.step_context, context.name)
-        if step is None or key is None:
+        if key is None:
             return manager.load_input(context)
-        name, value = name_in(context.step_context, key), self._load_verified(step, manager, context, key)
+        name = name_in(context.step_context, key)
+        if comes_from_writer(manager, context, name):
+            value = load_shared(step, manager, context, name)
+        elif step is None:
+            return manager.load_input(context)
+        else:
+            value = self._load_located(step, manager, context, key)
+        if step is None:
+            return value
         if dict(step.outputs_of(context.step_context)):
             with refusing(ReadRefused, f"{name} is not read", step.answer):
                 step.note_loaded(name, value, context.name)
         return value
+
+    def _load_located(
+        self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey
+    ) -> object:
+        """As `_load_verified`. A shared asset that has no copy in the project's exchange comes from its writer."""
+        try:
+            return self._load_verified(step, manager, context, key)
+        except InputMissing:
+            if not is_listed_as_shared(context):
+                raise
+        return load_shared(step, manager, context, name_in(context.step_context, key))
 
     def _load_verified(
         self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey

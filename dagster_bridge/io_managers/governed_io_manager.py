@@ -41,6 +41,7 @@ from comity.dagster_bridge.gate.output_metadata import (
     say_left_out,
     written_metadata,
 )
+from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED, input_value
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue, opened_value, sealed_value
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, PermittedOutput, TermForm
@@ -73,10 +74,6 @@ from comity.steps.tables.formats import UnwritableError
 
 C = TypeVar("C")
 
-COLUMNS: Final = "columns"
-"""Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
-MISSING_ALLOWED: Final = "allow_missing_partitions"
-"""Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
 KEY_OF: Final = "comity/key_of"
 """Gives the keys of sealed files to a read outside of a run, such as that for an agent's extract."""
 
@@ -187,6 +184,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if any(partitions) and tables:
             return all(self.are_tables(table, ()) for table in tables.values())
         return len(partitions) > 1 or gives_table(value) or isinstance(value, self._written_kind)
+
+    def has_location_for(self, name: str) -> bool:
+        """Whether it reads a partner's asset from an exchange. Otherwise the gate fetches it from its writer."""
+        return self._store().has_location_for(name)
 
     def described(self, value: object) -> object:
         """The tables of a returned value, also those that the function has written itself."""
@@ -347,8 +348,6 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Called with each version that the node has admitted."""
 
     def _load(self, context: dg.InputContext) -> object:
-        from comity.steps.tables.data_frames import AS_STORED, WantedTableType, kept_in_memory
-
         step_context = _step_context(context)
         store = self._store()
         asset = _input(store, context)
@@ -357,10 +356,6 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if not partitions:
             # A first partition that reads the one before it has no input. Dagster's own IO managers return None, too.
             return None
-        options = context.definition_metadata or {}
-        wanted = WantedTableType.of(context.dagster_type.typing_type, options.get(COLUMNS))
-        if options.get(AS_STORED):
-            wanted = WantedTableType(AS_STORED, by_partition=False, columns=None)
         pickled: Mapping[str, object] = {}
         if not reader.verifies(asset):
             instance = instance_of(context)
@@ -370,17 +365,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             (key, store.parsed(version, partners=asset.partners))
             for key, version in self._find_versions(context, reader, asset, left)
         )
-
-        def loaded(table: object) -> object:
-            return kept_in_memory(table) if reader.step is not None and reader.step.has_sealed else table
-
-        if len(partitions) > 1 and wanted.is_one:
-            by_key = {**pickled, **dict(tables)}
-            return loaded(wanted.joined([by_key[key] for key in partitions if key in by_key]))
-        values = {**pickled, **{key: loaded(wanted.table(table)) for key, table in tables}}
-        if len(partitions) > 1 or (wanted.by_partition and context.has_asset_partitions):
-            return {key: values[key] for key in partitions if key in values}
-        return values.get(partitions[0])
+        return input_value(context, partitions, tables, reader.step, pickled)
 
     def _find_versions(
         self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
+from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SHARED
 from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.gate.failures import term_values
 from comity.dagster_bridge.ungoverned_tests import in_test
@@ -62,9 +62,10 @@ def partner_assets(
     io_manager_key: str = "io_manager",
     group_name: str = "partners",
 ) -> list[dg.AssetSpec]:
-    """External assets for everything that partners publish, keyed `<member>/<path>`, partitions included.
+    """External assets for everything that partners share or publish, keyed `<member>/<path>`, partitions included.
 
-    An asset is published if it is in the exchange with its records. The node says which published assets have sound
+    A shared asset (`comity share`) is listed from its first version on, and needs no option and no IO manager.
+    An asset is published if it is in the exchange with its records. The node says which assets have sound
     lineage. Assets that Dagster cannot hold are left out, with a warning in the log, so that all others can be loaded.
 
     A developer's local node has no partners. The list is empty then, and `govern` adds stand-ins that read samples.
@@ -77,11 +78,11 @@ def partner_assets(
     Args:
         home: the node directory; otherwise the node that the environment names.
         exchange: the location that is shared with partners, or a dict of locations by member, as the IO manager has
-            it. Without it, all assets are listed whose lineage the node holds, published or not, and their columns are
-            not shown.
+            it. Without it, all assets are listed whose lineage the node holds, published or not. Only shared assets
+            then show their columns.
         exchange_options: options of fsspec, as the IO manager has them.
         client: a client of the node, instead of `home`.
-        io_manager_key: the IO manager that reads them; it must verify (GovernedFilesIOManager).
+        io_manager_key: the IO manager that reads published assets; it must verify (GovernedFilesIOManager).
         group_name: the asset group that they appear in.
 
     Raises:
@@ -112,7 +113,7 @@ def partner_assets(
     else:
         _write_cache(place, CACHE_FILE, assets)
     if published is None:
-        shown = [replace(row, columns=[]) for row in assets]
+        shown = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:
         shown = _published_or_outdated(assets, published)
     ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
@@ -166,11 +167,11 @@ def _known_to_node(
 
 
 def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
-    """The published assets, and those that are out of date: definitions that name them have to load without a copy."""
+    """The published and the shared assets, and those that are out of date: definitions have to load without a copy."""
     return [
         replace(row, columns=[]) if row.out_of_date else row
         for row in assets
-        if row.out_of_date or (row.asset, row.partition) in published
+        if row.out_of_date or row.shared or (row.asset, row.partition) in published
     ]
 
 
@@ -300,6 +301,8 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         "comity/data_classes": dg.MetadataValue.json(governance.data_classes),
         "comity/restrictions": dg.MetadataValue.json(term_values(governance.restrictions)),
     }
+    if newest.shared:
+        metadata[SHARED] = True
     if newest.columns:
         # A record names columns, not their types; Dagster would call them all strings.
         columns = [dg.TableColumn(name=name, type="unknown") for name in newest.columns]

@@ -64,7 +64,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         job: the job that it runs, in place of `target`.
         home: the node directory; otherwise the node that the environment names when the sensor looks.
         exchange: the location shared with partners, or a dict of locations by member. If it is given, only assets that
-            are published there count.
+            are shared, or published there, count.
         exchange_options: options of fsspec, as the IO manager has them.
         client: a client of the node, instead of `home`.
 

@@ -31,6 +31,7 @@ from comity.node.api import (
     operator_routes,
     pool_routes,
     reader_routes,
+    share_routes,
     subject_routes,
 )
 from comity.node.api.access import ApiAccess
@@ -51,7 +52,9 @@ _OPERATIONS: Final = (
     *evidence_routes.routes.listed,
     *key_routes.routes.listed,
     *pool_routes.routes.listed,
+    *share_routes.routes.listed,
     *key_routes.reader_routes.listed,
+    *share_routes.reader_routes.listed,
     *subject_routes.reader_routes.listed,
     *reader_routes.routes.listed,
     *governance_routes.trials.listed,
@@ -59,6 +62,7 @@ _OPERATIONS: Final = (
     *operator_routes.routes.listed,
     *code_routes.operator_routes.listed,
     *pool_routes.operator_routes.listed,
+    *share_routes.operator_routes.listed,
     *governance_routes.proposals.listed,
     *reader_routes.metrics_routes.listed,
 )

@@ -22,6 +22,7 @@ from comity.node.api.context import (
     routes_for,
 )
 from comity.node.api.openapi import answer_named, list_named
+from comity.node.api.partner_shares import shared_assets
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
 from comity.node.client.column_forms import ContactColumns
@@ -48,8 +49,10 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
+from comity.node.facts.assets import asset_id
 from comity.node.facts.compared_columns import compared_columns
 from comity.node.facts.table_reads import undeclared_assets
+from comity.node.home.share_notes import shared_by_partners
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
@@ -62,6 +65,7 @@ from comity.node.intents.work import (
     out_of_date_versions,
     reported_refusals,
     sealing_keys,
+    shares,
     verifications,
     withdrawal_periods,
 )
@@ -197,7 +201,10 @@ async def start(at: At, form: StartForm) -> Response:
 async def actuate(at: At, form: ActuationForm) -> Response:
     """Record a result."""
     await at.admit(form)
-    home = at.surroundings.home
+    home, sharing, asset = at.surroundings.home, at.surroundings.sharing, asset_id(at.core, form.asset)
+
+    def is_shared() -> bool:
+        return any(asset in service.core.shares for service in at.service.all())
 
     def recorded() -> ActuationAnswer:
         for output in (form, *form.also):
@@ -207,9 +214,14 @@ async def actuate(at: At, form: ActuationForm) -> Response:
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
-        return answer
+        if not is_shared():
+            return answer
+        versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]
+        return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
 
     answer = await at.answer(recorded)
+    if is_shared():
+        await sharing.settle(at.service, asset, [output.partition for output in (form, *form.also)])
     if form.subjects and not form.partition:
         # The version may be a list whose withdrawal period is 0.
         await end_periods_within(at.service, home)
@@ -304,11 +316,15 @@ async def governed_assets(at: At) -> Response:
 
 @routes.get("/partner-assets", list_named("PartnerAsset"))
 async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
-    """The assets that partners publish. With `out_of_date`, also those whose newest version is out of date."""
+    """The assets that partners publish or share. With `out_of_date`, also those whose newest version is out of date."""
+    home, listed = at.surroundings.home, set[str]()
     for service in at.service.all():
         await api_steps.fetch_partner_heads(service)
-    rows = await at.service.call(remembered_partner_assets, at.core, at.surroundings.home)
-    answer = json_answer([row for row in rows if out_of_date or not row.out_of_date])
+        listed |= await shared_assets(service)
+    shared = await at.service.call(shared_by_partners, home, listed)
+    rows = await at.service.call(remembered_partner_assets, at.core, home)
+    rows = [replace(row, shared=row.asset in shared) for row in rows if out_of_date or not row.out_of_date]
+    answer = json_answer(rows)
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer

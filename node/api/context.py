@@ -19,6 +19,7 @@ from comity.node.agents.runners import Runners
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import FromRequest, Operations
 from comity.node.api.request_coalition import core_knowing, core_named
+from comity.node.api.share_service import ShareService
 from comity.node.api.unavailable_coalitions import require_none_out
 from comity.node.api.unpublished_rules import ProjectRules
 from comity.node.api.worker_scope import require_within
@@ -86,6 +87,7 @@ class ApiDependencies:
         runners: run the queries of agents.
         witnessing: has the log of the coalition cosigned.
         site: answers the questions of pooled queries.
+        sharing: keeps the files of shared assets.
     """
 
     config: Config
@@ -102,6 +104,7 @@ class ApiDependencies:
     witnessing: WitnessTask
     invitations: Invitations
     site: Site
+    sharing: ShareService
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,6 +67,7 @@ _TYPES: Final = tuple(
         "code_forms",
         "look_forms",
         "key_forms",
+        "share_forms",
     )
 )
 """The modules with the types of requests and answers."""

@@ -36,18 +36,18 @@ def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
         Refused: `coalition_missing`: several coalitions fit.
     """
     if not subject:
-        return _only_core(list(core.coalitions))
+        return only_core(list(core.coalitions))
     knowing = cores_knowing(core, subject)
     if knowing:
-        return _only_core(knowing)
+        return only_core(knowing)
     if core.coalitions.out and subject.isprintable() and not _is_id(subject):
         core.coalitions.require_open([asset_id(core, subject.partition("@")[0])])
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
     present = core.coalitions.present()
-    return _only_core([other for other in present if other.is_alone][:1] or present)
+    return only_core([other for other in present if other.is_alone][:1] or present)
 
 
-def _only_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
+def only_core(cores: Sequence[CoalitionCore]) -> CoalitionCore:
     by_belonging = {core.coalitions.belonging(core): core for core in cores}
     return by_belonging[chosen(list(by_belonging))]
 

@@ -17,13 +17,14 @@ from comity.attestation.machines.releasing import (
 )
 from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
+from comity.node.client.share_forms import NOT_SHARED
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import owners_withdrawn
 from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import why_not_taken
 from comity.node.facts.results import VersionRecord, sharing, why_outdated, why_replaced
-from comity.node.facts.unconfirmed_restore import approvers_waiting
+from comity.node.facts.unconfirmed_restore import approvers_waiting, restore_refusal
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
 from comity.node.messages.escaping import named
@@ -54,12 +55,28 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
                 )
 
 
+def asset_is_shared(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The operator shares the asset with the receiver, in the coalition of the request."""
+    core = request.core
+    for asset in sorted({version.body.asset for _, version in request.versions}):
+        share = core.shares.get(asset)
+        if request.receiver not in (share.to if share is not None else ()):
+            text = f"{core.identity.member} does not share {asset} with {request.receiver}"
+            yield UnmetCondition(TermForm(NOT_SHARED, message=text), core, asset)
+
+
+def share_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
+    if request.core.restored.unconfirmed() is not None:
+        yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since"))
+
+
 def _unmet_releases(
     request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]
 ) -> Iterator[UnmetCondition]:
     for core, version, reader, lacks in request.lacks:
         for cause in copy_lacks(
-            version.body, reader, part(lacks), _coalition_name_for_hint(request, core, version)
+            version.body.asset, reader, part(lacks), _coalition_name_for_hint(request, core, version)
         ):
             yield UnmetCondition(cause, core, version.body.asset)
 
@@ -174,7 +191,7 @@ def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
     for lack in request.lacks if request.results else ():
         unapproved = _version_needs(lack.lacking)
         if unapproved and not _was_approved_when_copied(lack):
-            for cause in copy_lacks(lack.made.body, lack.reader, unapproved):
+            for cause in copy_lacks(lack.made.body.asset, lack.reader, unapproved):
                 yield UnmetCondition(cause, lack.core, lack.made.body.asset)
 
 

@@ -20,7 +20,7 @@ from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.writing.verified import VerifiedRecord
 
 Use: TypeAlias = Literal[
-    "read", "check", "copy", "own_key", "partner_key", "values",
+    "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
     "look", "extract", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
 U_co = TypeVar("U_co", bound=Use, covariant=True)

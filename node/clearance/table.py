@@ -7,6 +7,7 @@
 | `copy` | lets a store copy a version for a partner, or sends an answer to its asker |
 | `own_key` | gives an own step the key of a sealed version |
 | `partner_key` | gives a partner's step such a key |
+| `fetch` | gives a partner's step bytes of a shared version |
 | `values` | gives a step a pseudonym key or a list |
 | `look` | shows an officer the rows of a result |
 | `extract` | answers an agent's query with rows, or gives a site's answer to the step that pools it |
@@ -49,7 +50,7 @@ _NO_VERSION: Final = _because(
     "It names no version. Inputs count against its permit.", "values", "start", "finish"
 )
 _NO_RESULT: Final[Exempt] = {
-    **_because("Nothing reaches a partner.", *_all_but("copy", "partner_key", "look")),
+    **_because("Nothing reaches a partner.", *_all_but("copy", "partner_key", "fetch", "look")),
     "voucher": "It gives no data. The members check the owners' agreement to the crossing themselves.",
 }
 _NO_RECEIVER: Final[Exempt] = {**_NO_RESULT, "look": "The officer looks at a result that may not leave yet."}
@@ -58,6 +59,7 @@ _NO_PERMIT: Final[Exempt] = {
     "read": "The reader has the bytes, or asks for their key. Its start and its record need the permit.",
     "copy": "The work is finished. The end of its permit stops no copy.",
 }
+_NO_SHARE: Final = _because("The node sends no file of a share.", *_all_but("fetch"))
 _BEGUN: Final[Exempt] = {**_NO_PERMIT, "finish": "Work that has begun under a permit may end under it."}
 
 # fmt: off
@@ -71,6 +73,8 @@ TABLE: Final = (
         "It names no version. The API holds back all requests about its intent.", "values", "start", "finish",
     )),
     Row(receivers.receiver_is_member, Remedy.OPERATOR, _NO_RECEIVER),
+    Row(receivers.asset_is_shared, Remedy.OPERATOR, _NO_SHARE),
+    Row(receivers.share_is_confirmed, Remedy.OPERATOR, _NO_SHARE),
 
     # The permit
     Row(permits.permit_is_not_expired, Remedy.NEW_DECISION, {**_BEGUN, "values": "The next row applies instead."}),
@@ -80,7 +84,7 @@ TABLE: Final = (
     Row(permits.permit_is_of_this_epoch, Remedy.NEW_DECISION, _BEGUN),
     Row(permits.owners_have_the_same_rules, Remedy.NEW_DECISION, _BEGUN),
     Row(permits.permit_has_its_certificate, Remedy.NEW_DECISION, {
-        **_because("This node has tallied the votes itself.", *_all_but("partner_key")), **_NO_PERMIT,
+        **_because("This node has tallied the votes itself.", *_all_but("partner_key", "fetch")), **_NO_PERMIT,
     }),
     Row(permits.nothing_is_adverse, Remedy.NEW_DECISION, _NO_PERMIT),
     Row(permits.quorum_stands, Remedy.NEW_DECISION, _BEGUN),
@@ -113,18 +117,22 @@ TABLE: Final = (
     Row(versions.restore_is_confirmed, Remedy.OPERATOR, {
         **_NO_RECEIVER, "look": "A restore outdates each result, by a row below.",
     }),
-    Row(versions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because("No file leaves the store.", *_all_but("copy"))),
+    Row(versions.is_sealed_if_it_must_be, Remedy.OPERATOR, _because(
+        "No file leaves the store.", *_all_but("copy", "fetch"),
+    )),
 
     # A result: a version that needs an approval of its own
     Row(receivers.result_is_not_declined, Remedy.NEW_VERSION, {
         **_NO_RECEIVER, "look": "The officer may look again after a decline.",
     }),
     Row(receivers.result_is_current, Remedy.NEW_VERSION, {
-        **_NO_RESULT, "partner_key": "Partners keep reading the last copy. The next row applies instead.",
+        **_NO_RESULT,
+        **_because("Partners keep reading the last copy. The next row applies instead.", "partner_key", "fetch"),
     }),
     Row(receivers.result_was_copied, Remedy.AGREEMENT, {**_NO_RECEIVER, "copy": "This is that copy."}),
     Row(receivers.result_is_approved, Remedy.AGREEMENT, {
-        **_NO_RECEIVER, "partner_key": "Such an approval ends within days. The row before applies instead.",
+        **_NO_RECEIVER,
+        **_because("Such an approval ends within days. The row before applies instead.", "partner_key", "fetch"),
     }),
 
     # The receiver

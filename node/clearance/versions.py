@@ -125,8 +125,15 @@ def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 
 def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:
-    for core, version in request.versions if request.in_clear else ():
+    for core, version in request.versions:
+        # The node keeps a version's file as it was written. A store may have sealed its own file since.
+        in_clear = not version.body.seal if request.use == "fetch" else request.in_clear
+        if not in_clear:
+            continue
         if must_be_sealed(core, version):
             asset = version.body.asset
-            text = f"policy seals {asset}, and this version is in clear: run `comity key seal` on its store"
+            remedy = (
+                "materialize it again" if request.use == "fetch" else "run `comity key seal` on its store"
+            )
+            text = f"policy seals {asset}, and this version is in clear: {remedy}"
             yield UnmetCondition(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)

@@ -39,7 +39,7 @@ from comity.node.cli.rules import (
     transition,
     waive,
 )
-from comity.node.cli.running import adopt, dev, launch, offer, pool, preview
+from comity.node.cli.running import adopt, dev, launch, offer, pool, preview, share
 from comity.node.cli.running import exec as exec_command
 from comity.node.cli.terminal.commands import HELP_ALL, Commands
 
@@ -95,6 +95,7 @@ for module in (
     launch,
     offer,
     pool,
+    share,
     audit,
     usage,
     verify,

@@ -387,6 +387,8 @@ class StepAnswer:
     """The whole ids of the inputs of a permitted step that are known to be sealed."""
     salted: list[str] = field(default_factory=list[str])
     """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
+    shared: list[str] = field(default_factory=list[str])
+    """The whole ids of the permitted outputs whose files the node wants for partners (`comity share`)."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
     """The copies of classed columns that the intent names."""
     closed_inputs: list[str] = field(default_factory=list[str])
@@ -485,6 +487,8 @@ class ReadForm:
     credential."""
     knows_salts: bool = False
     """Set by `NodeClient.read`. A reader of an earlier release cannot verify a salted version, and is told so."""
+    fetched: bool = False
+    """Whether the bytes are a file that the writer's node has sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -559,6 +563,9 @@ class ActuationForm:
     """Whether `digest` is salted. The node keeps no salt."""
     columns_withheld: list[str] | None = None
     """The columns that Comity took out of the step's table; None if not known. An empty name is only counted."""
+    shared_digest: str = ""
+    """The digest of the Parquet file that the node has got for partners, if the store keeps another form."""
+    shared_size: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -569,6 +576,8 @@ class ActuationAnswer:
     sidecar: str
     also: list[ActuationAnswer] = field(default_factory=list["ActuationAnswer"])
     """The same for the further versions, in their order, up to the first that was not recorded."""
+    not_shared: list[TermForm] = field(default_factory=list[TermForm])
+    """If the asset is shared: why some or all recipients cannot fetch these versions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -782,3 +791,5 @@ class PartnerAsset:
     columns: list[str] = field(default_factory=list[str])
     out_of_date: bool = False
     """Whether a withdrawal has reached the version. It is listed only on request, and no step can read it."""
+    shared: bool = False
+    """Whether the writer shares the asset with this organization through its node, or has done so."""

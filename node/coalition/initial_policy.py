@@ -312,10 +312,18 @@ def proposed_files(
 
 
 def shared_files(
-    coalition: str, patterns: Iterable[str], purpose: str, *, is_closed: bool = False
+    coalition: str,
+    patterns: Iterable[str],
+    purpose: str,
+    *,
+    is_closed: bool = False,
+    keep: Sequence[str] = (),
 ) -> dict[str, str]:
     """The texts of the first rules of a coalition with partners. They cover only the assets with these patterns."""
-    entries = (f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n' for pattern in patterns)
+    listed = f"keep = [{', '.join(map(quote, keep))}]\n" if keep else ""
+    entries = (
+        f'[[assets]]\npattern = {quote(pattern)}\ndata_class = "outgoing"\n{listed}' for pattern in patterns
+    )
     head = _POLICY.format(closed=_CLOSED if is_closed else "").replace('"operations"', quote(purpose))
     head = head.replace("of this project", "of this coalition").replace("`comity init`", "An invitation")
     policy = [head, _personal_list((), is_closed=is_closed), *entries]

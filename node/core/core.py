@@ -41,6 +41,7 @@ from comity.attestation.machines.voter import AskArrived, Decline, SendVote, Sto
 from comity.attestation.machines.voter import Effect as VoterEffect
 from comity.node.client.audit_mode_file import Observed
 from comity.node.client.forms import RefusalForm
+from comity.node.client.share_forms import Share
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_unharmed
 from comity.node.core.coalitions import BaseCore
@@ -145,6 +146,10 @@ class CoalitionCore(BaseCore):
         """Answers a carrier that asks for a voucher."""
         self.may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool] = lambda _: False
         """Whether an earlier version is cleared for a rollback. Clearance lies above the core."""
+        self.shares: Mapping[str, Share] = {}
+        """The own assets that the operator shares in this coalition, by their whole ids."""
+        self.reported: set[bytes] = set()
+        """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
         self.home: Path | None = None
         """The node directory, which has the workers' tokens and the things that the operator lets end."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
@@ -206,9 +211,12 @@ class CoalitionCore(BaseCore):
         return self._asked_of_people
 
     def _track_new_records(self, records: Iterable[AnyRecord]) -> None:
+        has_shares = any(core.shares for core in self.coalitions)
         for record in records:
             self.unsettled.add(record, self.holdings.peek)
             self.carried.note(record)
+            if has_shares and record.header.kind in ("observation", "verification"):
+                self.reported.update(record.header.subject)
             if record.header.kind == "vote":
                 self._note_vote(record.record)
             self._has_new_certificate |= record.header.kind == "node_certificate"

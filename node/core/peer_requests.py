@@ -20,6 +20,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
+from comity.node.core.share_listing import shares_page
 from comity.node.core.voucher_state import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.bodies.execution import Actuation, Ask
@@ -33,6 +34,7 @@ from comity.protocol.exchange.frames import (
     AskChallengeFrame,
     AskFrame,
     AskKeysFrame,
+    AskSharesFrame,
     AskStatementFrame,
     AskVotesFrame,
     AskVoucherFrame,
@@ -56,7 +58,7 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.writing.identifiers import PRODUCTION, member_of
 
 AT_ONCE_MAX: Final = 256
 """Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""
@@ -100,7 +102,7 @@ def answer_peer(
     return answer if isinstance(answer, RequestWithRecords | AskAnswerFrame) else encode_frame(answer)
 
 
-def _answer(
+def _answer(  # noqa: PLR0912  # one case for each request
     core: CoalitionCore, request: Request, peer: str, *, admitted: bool
 ) -> Answer | RequestWithRecords | AskAnswerFrame:
     match request:
@@ -131,6 +133,8 @@ def _answer(
             return core.give_keys(request) if admitted else RequestWithRecords(request.records, None)
         case AskVoucherFrame():
             return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
+        case AskSharesFrame():
+            return shares_page(core, member_of(peer), request.after)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():

@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from comity.attestation.machines.records_for_ask import votes_wait_s
-from comity.gossip.transport import PeerName, RequestError, Transport
+from comity.gossip.transport import PeerName, Reason, RequestError, Transport
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.lost_records import lost_intents, lost_since, lost_to_ask_for, note_regained
@@ -203,7 +203,7 @@ class Service:
         """
         writer = await self.call(lambda: self.core.holdings.epoch.writer_of(asset))
         if writer is not None and writer != self.core.identity.member:
-            await self.fetch_head_from(asset, partition, self._connected_nodes_of(writer), realm)
+            await self.fetch_head_from(asset, partition, self.connected_nodes_of(writer), realm)
 
     async def fetch_head_from(
         self, asset: str, partition: str, nodes: Iterable[PeerName], realm: str = PRODUCTION
@@ -225,7 +225,7 @@ class Service:
 
     async def answer_of(self, member: str, payload: bytes) -> bytes:
         """The answer of the first node of a member that gives one; empty if none does."""
-        for name in self._connected_nodes_of(member):
+        for name in self.connected_nodes_of(member):
             if (data := await self.ask_peer(name, payload, PULL_TIMEOUT_S)) is not None:
                 return data
         return b""
@@ -359,7 +359,7 @@ class Service:
             self._nursery.start_soon(function, *args)
             LANE.reset(lane)
 
-    def _connected_nodes_of(self, member: str) -> list[PeerName]:
+    def connected_nodes_of(self, member: str) -> list[PeerName]:
         """The nodes of a member that are connected, in the order of their names."""
         return sorted(name for name in self.connected_nodes() if member_of(name) == member)
 
@@ -390,7 +390,7 @@ class Service:
         await self.unharmed(self.core.identity.node, lambda: self.call(self.core.vote_for_self, asked))
 
     async def _ask_member(self, member: str, ask: bytes, frame: bytes, within_s: float) -> None:
-        for name in self._connected_nodes_of(member):
+        for name in self.connected_nodes_of(member):
             data = await self.ask_peer(name, frame, within_s)
             if data is not None:
                 receive = partial(self.core.receive_answer, member, ask, data)
@@ -427,12 +427,18 @@ class Service:
             log.debug("peer_silent", peer=name, reason=str(exc.reason))
             return None
 
+    async def ask_for_files(self, name: PeerName, payload: bytes, silent_s: float) -> bytes:
+        """The answer of a node on the stream for files. Raises: RequestError: it gives none."""
+        if self._transport is None:
+            raise RequestError(Reason.UNREACHABLE, name)
+        return await self._transport.request_files(name, payload, timeout_s=silent_s)
+
     async def _answer_after(
         self, brought: RequestWithRecords, payload: bytes, peer: PeerName
     ) -> bytes | AskAnswerFrame:
         """Admit the many or expensive records of a request first, and then answer the request."""
         try:
-            await self._admit(peer, brought.records)
+            await self.admit(peer, brought.records)
         except DecodeError as exc:
             return encode_frame(ProblemFrame(code="frame_wrong", detail=str(exc)[:200]))
         if brought.answer is not None:
@@ -442,7 +448,7 @@ class Service:
             encode_frame(ProblemFrame(code="no_answer")) if isinstance(answer, RequestWithRecords) else answer
         )
 
-    async def _admit(self, name: PeerName, records: Sequence[bytes]) -> None:
+    async def admit(self, name: PeerName, records: Sequence[bytes]) -> None:
         """Admit records a few at a time, so that an ask that arrives meanwhile does not wait for all of them.
 
         Raises:
@@ -462,7 +468,7 @@ class Service:
             try:
                 answer = await self.call(decode_answer, data)
                 if isinstance(answer, RecordsFrame):
-                    await self._admit(name, answer.records)
+                    await self.admit(name, answer.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
 
@@ -520,7 +526,7 @@ class Service:
                 return
             try:
                 page = await self.call(self.core.open_page, data)
-                await self._admit(name, page.records)
+                await self.admit(name, page.records)
                 if not await self.call(close_page, self.core, name, page):
                     await self._fetch_authorities(name)
                     await self.call(end_round, self.core, member_of(name), page)
@@ -542,7 +548,7 @@ class Service:
                 answer = await self.call(decode_answer, data) if data is not None else None
                 if not isinstance(answer, RecordsFrame):
                     return
-                await self._admit(name, answer.records)
+                await self.admit(name, answer.records)
                 if intents := await self.call(lost_intents, self.core, answer.records):
                     await self._take_from([name], encode_frame(FetchFrame(ids=intents)))
                 await self.call(note_regained, self.core, name, lost, answer.records)

@@ -15,6 +15,7 @@ from comity.node.client.export_signs import sign_of_leaving
 from comity.node.client.forms import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.returned_columns import columns_with_shape
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.bodies.governance import AssetRule
@@ -47,14 +48,16 @@ def is_closed(core: CoalitionCore) -> bool:
     return any(bundle.policy.closed for bundle in core.policies)
 
 
-def sign_for(asset: str, stated: str = "") -> str:
-    """Why an asset seems to leave: as its step has stated, or by its name."""
+def sign_for(core: CoalitionCore, asset: str, stated: str = "") -> str:
+    """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
+    if sharing_coalitions(core, asset):
+        return "the node shares it with partners"
     return stated or sign_of_leaving(assets_as_written(asset.partition("/")[2]))
 
 
 def lacks_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
     """Whether an asset seems to leave, and no coalition of the node has an entry that says whether it does."""
-    if not sign_for(asset, stated_sign):
+    if not sign_for(core, asset, stated_sign):
         return False
     if _has_other_terms(asset):
         return False

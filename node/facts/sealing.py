@@ -76,9 +76,15 @@ def sealed_outputs(core: CoalitionCore, intent: Intent, permit: Permit) -> list[
 
 
 def inputs_permitted(
-    core: CoalitionCore, intent: VerifiedRecord[Intent], classes: Iterable[PermittedClass]
+    core: CoalitionCore,
+    intent: VerifiedRecord[Intent],
+    classes: Iterable[PermittedClass],
+    among: Iterable[bytes] | None = None,
 ) -> Iterator[tuple[CoalitionCore, VersionRecord]]:
-    """The versions that some permitted outputs read, each with its coalition, also those that have crossed."""
+    """The versions that some permitted outputs read, each with its coalition, also those that have crossed.
+
+    With `among`, other versions of the same coalition are not loaded.
+    """
     ids, origins = set[bytes](), set[bytes]()
     for permitted_class in classes:
         ids.update(
@@ -86,6 +92,8 @@ def inputs_permitted(
             *(permitted_class.group.items[i].inputs for i in indices_of(permitted_class.claim.extent.items)),
         )
         origins.update(crossing.origin for crossing in permitted_class.group.crossings)
+    if among is not None:
+        ids.intersection_update(among)
     yield from ((core, version) for version in core.holdings.get_all(sorted(ids), Actuation))
     for origin, slots in crossed_by(core, intent.id).items() if origins else ():
         yield from (held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot))

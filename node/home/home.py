@@ -104,6 +104,10 @@ class Home:
     """The extracts that agents are querying."""
     pooling = SubPath("pooling")
     """The offers, the answers and the pooled figures, and the memory of earlier answers."""
+    shared_files = SubPath("shared")
+    """The files of shared assets, which partners fetch. They hold rows."""
+    shared_by_partners = SubPath("shared-by-partners.json")
+    """The assets that partners share with this organization, or have shared."""
     data_secret = SubPath("keys/data.secret")
     """The secret from which the key of each index of subjects is derived. The first index makes it."""
     devices = SubPath("keys/devices.json")
@@ -117,6 +121,8 @@ class Home:
     """Exists if the organization has left the coalition without waiting for an epoch."""
     reach = _OfCoalition("reach.json")
     """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
+    shares = _OfCoalition("shares.json")
+    """The assets that the operator shares in the coalition, with their recipients."""
     roots = _OfCoalition("roots.toml")
     proposals = _OfCoalition("proposals")
     """A coalition file for each proposal of the next epoch, to look at and to sign."""

@@ -192,6 +192,8 @@ def _form_of(version: Actuation, other: _Share, start: str) -> ActuationForm:
         signature=version.signature,
         seal=version.seal or b"",
         salted=content.salted,
+        shared_digest=version.shared.digest.hex() if version.shared is not None else "",
+        shared_size=version.shared.size if version.shared is not None else 0,
     )
 
 

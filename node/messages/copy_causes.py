@@ -75,11 +75,9 @@ def _version(body: Actuation) -> str:
     return f"version {body.generation} of {body.asset}" + (f"@{body.partition}" if body.partition else "")
 
 
-def copy_lacks(
-    version: Actuation, member: str, lacks: ReleaseNeeds, coalition: str = ""
-) -> Iterator[TermForm]:
+def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = "") -> Iterator[TermForm]:
     """The permissions that a copy for a member lacks, and what would help."""
-    asset, to = version.asset, "every member" if member == EVERYBODY else member
+    to = "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"

@@ -59,7 +59,7 @@ def export_states(core: CoalitionCore, governance: Governance) -> Iterator[Expor
             continue
         note = note or _from_version(core, asset)
         columns = list(_columns(core, governance, note, kind))
-        sign = sign_for(asset, note.sign)
+        sign = sign_for(core, asset, note.sign)
         yield ExportState(asset, kind, columns, noted_at, sign, note.own_writes, note.is_unseen)
 
 

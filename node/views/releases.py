@@ -90,7 +90,7 @@ def copies_waiting(core: CoalitionCore) -> list[WaitingSummary]:
     needs: dict[str, list[TermForm]] = {}
     newest = _newest_versions(core, own.namespaces)
     for asset, member, lacks in _awaiting_agreement(core, newest):
-        needs.setdefault(asset, []).extend(copy_lacks(newest[asset].body, member, lacks))
+        needs.setdefault(asset, []).extend(copy_lacks(asset, member, lacks))
     rows: dict[tuple[str, str], WaitingSummary] = {}
     for asset, lacked in needs.items():
         asked = core.holdings.get(newest[asset].body.intent, Intent)

@@ -456,6 +456,13 @@ class Content(Form, frozen=True):
     salted: bool = False
 
 
+class SharedFile(Form, frozen=True):
+    """The Parquet file in which a version travels to partners, if its store keeps it in another form."""
+
+    digest: Digest
+    size: Natural
+
+
 class Metering(Form, frozen=True):
     """The figures by which a governed materialization is counted."""
 
@@ -474,6 +481,7 @@ class Actuation(Form, frozen=True):
     From tier 2 on, `signature` is that of the context's key over the content. `seal` names the key under which the
     version was written, if it is sealed. `content` is that of the plaintext. `returned` counts the version's columns
     and those that Comity took out of the step's table, if it knows them. `withheld` names some of the latter.
+    No judgement reads `shared`.
     """
 
     salt: Salt
@@ -496,6 +504,7 @@ class Actuation(Form, frozen=True):
     seal: Annotated[bytes, msgspec.Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)] | None = None
     returned: Natural = 0
     withheld: Columns = ()
+    shared: SharedFile | None = None
     critical: tuple[ShortText, ...] = ()
 
 
@@ -530,7 +539,8 @@ class ShareRelease(Form, frozen=True):
     """The writer's node gives the keys of some versions of one sealed asset. Fsynced before the keys leave.
 
     Under a permit, `to` is the requester of its intent. For a `look` it is the person. For a `check` it is the node,
-    and `worker` names the token that has asked, if a worker has.
+    and `worker` names the token that has asked, if a worker has. With `files`, the node gives the files of a shared
+    asset to the permit's member, and no key.
     """
 
     salt: Salt
@@ -540,4 +550,5 @@ class ShareRelease(Form, frozen=True):
     intent: Digest | None = None
     permit: Digest | None = None
     worker: ShortText = ""
+    files: bool = False
     critical: tuple[ShortText, ...] = ()

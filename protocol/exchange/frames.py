@@ -28,6 +28,7 @@ from comity.protocol.limits import (
     PAGE_RECORDS_MAX,
     RECORD_BYTES_MAX,
     RELIED_MAX,
+    SHARED_SLOTS_MAX,
     VOTED_MAX,
     VOUCHED_MAX,
 )
@@ -250,6 +251,26 @@ class AnswerFrame(Form, frozen=True, tag="answer", tag_field="frame"):
     file: FiguresFile | None = None
 
 
+class SharedSlot(Form, frozen=True):
+    """A partition of a shared asset. A node that lacks `record` asks for its head. Without one, there is no version."""
+
+    asset: AssetId
+    partition: ShortText = ""
+    record: Digest | None = None
+
+
+class AskSharesFrame(Form, frozen=True, tag="ask_shares", tag_field="frame"):
+    """Please list the partitions that you share with my organization, after this one."""
+
+    after: SharedSlot | None = None
+
+
+class SharesFrame(Form, frozen=True, tag="shares", tag_field="frame"):
+    """One page of shared partitions, by asset and partition. A full page may have a next one."""
+
+    slots: Annotated[tuple[SharedSlot, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -270,6 +291,7 @@ Request: TypeAlias = (
     | AskKeysFrame
     | AskVoucherFrame
     | AskAnswerFrame
+    | AskSharesFrame
 )
 Answer: TypeAlias = (
     VoteFrame
@@ -281,6 +303,7 @@ Answer: TypeAlias = (
     | CosignedFrame
     | KeysFrame
     | AnswerFrame
+    | SharesFrame
     | ProblemFrame
 )
 Frame: TypeAlias = Request | Answer

@@ -85,6 +85,20 @@ def decided(
     return answer
 
 
+def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> StepAnswer:
+    """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
+    began = client.clock()
+    try:
+        answer = decided(client, form, wait_max_s, lambda *_: None)
+    except NodeError as exc:
+        raise not_asked(form.step, exc) from exc
+    if answer.outcome not in PERMITTED:
+        raise not_permitted(
+            form.step, answer, client.clock() - began, "Run the step again when that has arrived."
+        )
+    return answer
+
+
 def _may_change(answer: StepAnswer) -> bool:
     if answer.outcome == "held":
         return True

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from comity.node.client import (
     InputRead,
@@ -25,7 +25,7 @@ from comity.node.client.forms import FailureForm
 from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import asset_spelled
 from comity.steps.course import versions
-from comity.steps.course.asking import PERMITTED, say_refused
+from comity.steps.course.asking import PERMITTED, decided_anew, say_refused
 from comity.steps.course.column_copies import Comparison, require_unmixed
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.course.exports import StepExports, note_table
@@ -45,6 +45,7 @@ from comity.steps.storage.store import Store
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
+    from comity.steps.course.fetching import SharedInput
     from comity.steps.permits.restriction import RestrictedTable
 
 INPUTS_MAX: Final = 64
@@ -88,6 +89,8 @@ class Course:
     _comparison: Comparison | None = field(default=None, repr=False)
     _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
     _keyring: Keyring | None = None
+    _shared: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
+    _told_unshared: set[str] = field(default_factory=set[str])
     _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The inputs whose keys were asked for, each with the intent."""
     _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
@@ -198,6 +201,32 @@ class Course:
             self.partner_reads.add(asset.name)
         return version
 
+    def shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
+        """A partner's asset that its writer's node sends. The writer has given the first range when this returns.
+
+        If newer versions have replaced the permitted one, a step that has neither read nor begun asks again.
+
+        Raises:
+            StepError, FileError, UnwritableError: as `SharedInput.find`.
+        """
+        from comity.node.client.share_forms import VERSION_REPLACED
+        from comity.steps.course.fetching import SharedInput
+
+        for is_last_try in (False, True):
+            shared = self._shared.setdefault(name, SharedInput(self, asset_spelled(name), bytes_max))
+            try:
+                shared.reach(min(partitions, default=""))
+                break
+            except ReadRefused as exc:
+                has_begun = bool(self.reads) or self.has_started
+                if is_last_try or has_begun or VERSION_REPLACED not in exc.codes:
+                    raise
+            self.client.warn(
+                f"newer versions have replaced the permitted one of {name}, so the step asks again"
+            )
+            self.answer, self._shared = decided_anew(self.client, self.form, self.wait_max_s), {}
+        return self._shared[name]
+
     def recorded_as(self, asset: str, partition: str) -> str:
         """The media type of the version that `read` will want. It says how to hash the data.
 
@@ -221,10 +250,11 @@ class Course:
 
     @property
     def keyring(self) -> Keyring:
-        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self._renew)
+        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self.renew)
         return self._keyring
 
-    def _renew(self) -> StepAnswer:
+    def renew(self) -> StepAnswer:
+        """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
         self.answer = renewed(self.client, self.form, self.answer)
         return self.answer
 
@@ -450,6 +480,12 @@ class Course:
     def recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
         self.done.add((version.permitted.asset, version.slot.partition))
+        if version.not_shared and version.slot.name not in self._told_unshared:
+            from comity.steps.storage.exchange.partner_copies import CopyOutcome, tell_not_copied
+
+            self._told_unshared.add(version.slot.name)
+            form = RefusalForm(self.form.run, self.name, [version.slot.name], "")
+            self.client.warn(tell_not_copied(self.client, form, [CopyOutcome(refused=version.not_shared)])[0])
 
     # A failure
 

@@ -50,6 +50,7 @@ def verified(
             partition=partition,
             sidecar=base64.b64encode(version.sidecar).decode("ascii"),
             to_check=to_check,
+            fetched=version.fetched,
             realm=answer.apart if answer is not None else "",
         )
         what = f"{words_of(asset.name, partition)} cannot be verified"

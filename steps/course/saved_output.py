@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from comity.protocol.deciding.replaced_values import OLDER_ROWS
 from comity.protocol.errors import ComityError
 from comity.steps.course.errors import APPENDED
 from comity.steps.course.output import KeptOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion, with_older_rows
+from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
     from comity.steps.course.course import Course
+    from comity.steps.course.sharing import SentTable
 
 
 @contextmanager
@@ -44,10 +47,38 @@ class SavedOutput(KeptOutput):
     given: ValueSummary | None = None
     subjects: Mapping[str, Subjects] = {}
     appends = False
+    _sent: Mapping[str, SentTable] = {}
 
     @abstractmethod
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
         """The content of one partition as the store holds it now, checked against the permit."""
+
+    def send_shared(self, table_of: Callable[[str], object]) -> None:
+        """Give the node the file of each shared partition, before the store gets the value. Call it last in `apply`.
+
+        Args:
+            table_of: gives the permitted table of a partition; None if the value has none.
+
+        Raises:
+            UnwritableError: the node does not take a file.
+        """
+        shared = [version for version in self.versions if version.output.is_shared]
+        if not shared:
+            return
+        from comity.steps.course import sharing
+
+        restricted = self.given.restricted if self.given is not None else None
+        withheld = restricted.columns_withheld if restricted is not None else ()
+        self._sent = sent = dict[str, sharing.SentTable]()
+        try:
+            for version in shared:
+                value = table_of(version.slot.partition)
+                if value is not None and (table := sharing.send_table(version.output, value, withheld)):
+                    sent[version.slot.partition] = table
+        except sharing.NotTakenError:
+            raise
+        except UnwritableError as exc:
+            self.course.client.warn(f"partners get no file of {shared[0].slot.name}: {exc}")
 
     def may_add(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
@@ -69,9 +100,19 @@ class SavedOutput(KeptOutput):
         }
         rows = sum(content.rows for content in contents.values())
         return {
-            partition: replace(self._with_older_rows(content, rows), subjects=self.subjects.get(partition))
+            partition: self._with_file(partition, self._with_older_rows(content, rows))
             for partition, content in contents.items()
         }
+
+    def _with_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
+        """Add the subjects to a content, and the file for partners if that is the whole stored table."""
+        content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
+        may_have_older_rows = content.media_type.endswith(OLDER_ROWS) or (
+            not content.media_type and self.may_add()
+        )
+        if sent is None or not sent.is_all_of(content, may_have_older_rows=may_have_older_rows):
+            return content
+        return replace(content, shared=(sent.digest, sent.size))
 
     def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
         """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.

@@ -6,6 +6,7 @@ An output in a store of Comity. It is staged where no reader looks, read back, r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import cast
 
 from comity.node.client import NodeError, PermittedOutput
@@ -117,6 +118,26 @@ class StagedOutput(Output):
         except UnwritableError as exc:
             for version in self._staged:
                 version.problem = version.problem or exc
+        for version in self._staged:
+            if version.output.is_shared:
+                self._send_shared(version)
+
+    def _send_shared(self, version: NewVersion) -> None:
+        """Give the node the file of a checked version. If the node does not take it, the version is discarded."""
+        from comity.steps.course import sharing
+
+        stored = version.measured
+        if version.problem is not None or stored is None or not stored.columns:
+            return
+        write = self._storage.shared_file(version.staged, version.prepared)
+        try:
+            shared = sharing.send_file(version.output, write, stored if sharing.is_file(stored) else None)
+        except sharing.NotTakenError as exc:
+            version.problem = exc
+        except UnwritableError as exc:
+            self.course.client.warn(f"partners get no file of {version.slot.words()}: {exc}")
+        else:
+            version.measured = replace(stored, shared=shared)
 
     def record(self) -> None:
         """Record and promote the versions, and give partners their copies. Later portions are checked here."""

@@ -219,6 +219,11 @@ class BegunOutput:
     sealed: Keys = field(default_factory=Keys, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether the node wants the output's file for partners."""
+        return self.permitted.asset in self.answer.shared
+
     def indexed(self, measured: MeasuredVersion) -> MeasuredVersion:
         """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
         if measured.subjects is None or self.answer.way == "dry_run":
@@ -245,6 +250,8 @@ class BegunOutput:
             subjects=measured.index,
             seal=measured.seal,
             salted=measured.salted,
+            shared_digest=measured.shared[0],
+            shared_size=measured.shared[1],
             older_columns=list(measured.older_columns),
             pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
         )

@@ -50,6 +50,7 @@ class NewVersion:
         actuation: the id of its record.
         sidecar: the records that vouch for it. A dry run has none, because nothing is promoted.
         copied: what became of the copies for partners.
+        not_shared: why partners cannot fetch it, or a version that was recorded with it.
     """
 
     slot: Slot
@@ -64,6 +65,7 @@ class NewVersion:
     actuation: str = ""
     sidecar: bytes = b""
     copied: CopyOutcome | None = None
+    not_shared: Sequence[TermForm] = ()
 
     @property
     def permitted(self) -> PermittedOutput:
@@ -178,7 +180,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
     answers = (answer, *answer.also)
     for version, recorded in zip(asked, answers, strict=False):
         version.actuation, version.sidecar = recorded.actuation, decoded_sidecar(recorded.sidecar)
-        version.became = "not_in_place"
+        version.became, version.not_shared = "not_in_place", answer.not_shared
     for version in asked[len(answers) :]:
         version.became = "not_made"
     return len(answers)
@@ -284,3 +286,4 @@ def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
         answer = unrecorded[0].output.client.actuate(replace(form, also=also))
         for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
             version.actuation, version.became = recorded.actuation, "promoted"
+            version.not_shared = answer.not_shared

@@ -36,8 +36,8 @@ class Asset:
     """An input or an output that needs more than its name. It has at most one of `store`, `file`, `table`, `load`.
 
     Attributes:
-        name: the asset, such as `patients` or `raw/orders`. A partner's asset begins with the partner's domain, and is
-            read from the `exchange` of a `comity.Files`.
+        name: the asset, such as `patients` or `raw/orders`. A partner's asset begins with the partner's domain. It
+            comes from the partner's node, unless the store is a `comity.Files` with an `exchange` for that partner.
         partition: one partition of it. Name the asset once for each partition.
         store: the store that keeps it, if that is not the step's.
         file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it, so `comity exec` can

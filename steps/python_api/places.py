@@ -26,13 +26,14 @@ from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSumm
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.spark_frames import as_applied
 from comity.steps.project_stores.stored_table import placed_content, within_permit
-from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
+from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
 from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
 from comity.steps.python_api.place_base import Place, require_table
 from comity.steps.python_api.saved_tables import SavedTable, own_copy
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import FileMissingError, MeasuredVersion, StoredVersion
 from comity.steps.storage.store import Store
@@ -97,6 +98,32 @@ class InStore(Place):
         if output is not None:
             with closing(output):
                 output.discard()
+
+
+class FromWriter(Place):
+    """A partner's asset that its writer's node sends. `limits` is the store whose limit for partners' tables holds."""
+
+    def __init__(self, asset: Asset, limits: Store) -> None:
+        super().__init__(asset)
+        self._files = limits if isinstance(limits, Files) else Files(DEFAULT_STORE)
+
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del loads
+        return course.shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
+
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return self._files.parsed(version, partners=True)
+
+    def write(self, course: Course, table: object) -> None:
+        del course, table
+        raise ConfigError(f"{self.name} is a partner's asset")
+
+    def commit(self, course: Course) -> NewVersion | None:
+        del course
+        raise ConfigError(f"{self.name} is a partner's asset")
+
+    def drop(self) -> None:
+        """Do nothing: it is never an output."""
 
 
 class Unstaged(Place):
@@ -278,8 +305,15 @@ def places_of(
             text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
-    reading = [_own_place(asset, default) for asset in inputs]
+    reading = [_input_place(asset, default) for asset in inputs]
     return reading, [_own_place(asset, default, inputs) for asset in outputs]
+
+
+def _input_place(asset: Asset, default: Store) -> Place:
+    place = _own_place(asset, default)
+    if not place.is_partners or place.store is None:
+        return place
+    return place if place.store.has_location_for(asset.name) else FromWriter(asset, place.store)
 
 
 def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:

@@ -63,6 +63,7 @@ class SavedTable(SavedOutput):
             distinct=distinct,
             is_counted=True,
         )
+        self.send_shared(lambda _: table)
 
     def content(self, held: OutputUnderPermit) -> MeasuredVersion:
         return self._look(self.course, held, self.given or ValueSummary())

@@ -45,7 +45,7 @@ from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClie
 from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place_base import Place
-from comity.steps.python_api.places import WithCaller, places_of
+from comity.steps.python_api.places import FromWriter, WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
@@ -325,6 +325,10 @@ class Step:
             version = self._course.read(asset, partition)
         except FileMissingError as exc:
             advice = ". If it lies elsewhere, name its store with store=... or COMITY_STORE"
+            if place.is_partners and place.store is not None:
+                advice = (
+                    ". If its writer shares it through its node, give the asset a store without `exchange`"
+                )
             text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
             raise missing(text, place.asset.name) from exc
         except ReadRefused as exc:
@@ -352,6 +356,14 @@ class Step:
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)
+
+    def _reach_writers(self) -> None:
+        """Have the writers of shared inputs give a first range. So the block does not run if one of them refuses."""
+        shared = [place for place in self._inputs if isinstance(place, FromWriter)]
+        first = {place.name: place for place in sorted(shared, key=lambda p: p.asset.partition, reverse=True)}
+        for place in first.values():
+            with _refusing(ReadRefused, f"{place.name} is not read", self._course):
+                place.input(self._course, loads=False)
 
     def _verify_tables(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""
@@ -437,6 +449,7 @@ def _governed(
     course = _permitted_course(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
+        block._reach_writers()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
             # The permit is for the other outputs, and a block cannot leave one out.
             raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes, course.answer)

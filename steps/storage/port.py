@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.deciding.replaced_values import OLDER_ROWS
@@ -119,6 +119,8 @@ class MeasuredVersion:
     """As in `ActuationForm`."""
     salted: bool = False
     """As in `ActuationForm`."""
+    shared: tuple[str, int] = ("", 0)
+    """The digest and the size of the Parquet file that the node has got for partners, as in `ActuationForm`."""
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
@@ -146,6 +148,7 @@ class StoredVersion(Generic[C]):
         actuation: the id of that record.
         sealed: its heading, and a function that opens it with its key, while it is sealed. Until then, `digest` and
             `size` are unverified.
+        fetched: it is a file that the writer's node has sent.
     """
 
     content: C
@@ -159,6 +162,7 @@ class StoredVersion(Generic[C]):
     actuation: str = ""
     salted: bool = False
     sealed: tuple[Heading, Callable[[bytes], C]] | None = field(default=None, compare=False)
+    fetched: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +266,10 @@ class Storage(ABC, Generic[P, S]):
     @abstractmethod
     def describe(self, staged: S) -> MeasuredVersion:
         """Describe a staged version without checking it. It may not even be a table."""
+
+    @abstractmethod
+    def shared_file(self, staged: S, prepared: P) -> Callable[[BinaryIO], None]:
+        """Writes the file in which a verified version travels: a file as it is, with its salt, or else Parquet."""
 
     @abstractmethod
     def promote(self, slot: Slot, staged: S, sidecar: bytes) -> None:

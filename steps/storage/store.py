@@ -58,6 +58,11 @@ class Store(ABC):
             ConfigError: the store has no copies of that partner.
         """
 
+    def has_location_for(self, name: str) -> bool:
+        """Whether the store reads a partner's asset from a location. Otherwise a step fetches it from its writer."""
+        del name
+        return False
+
     @abstractmethod
     def parsed(self, found: StoredVersion[Any], *, partners: bool) -> object:
         """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""

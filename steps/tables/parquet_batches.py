@@ -25,8 +25,9 @@ from comity.steps.tables.arrow import (
     parsing,
     pq,
     shows_no_value,
+    table_bytes,
 )
-from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, next_batch
+from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, in_batches, next_batch, whole
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
 from comity.steps.tables.parquet_reader import Int96Times, ParquetReader
@@ -55,6 +56,15 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
         raise format_error(table.schema, "parquet") from None
+
+
+def write_table(table: Table | Batches, file: BinaryIO) -> None:
+    """Write a table of any size into a Parquet file, as the store of files does. Raises as `write_parquet`."""
+    large = in_batches(table)
+    if large is None:
+        file.write(table_bytes(whole(table), "parquet"))
+    else:
+        write_parquet(large, file)
 
 
 def write_copy(table: Batches, file: BinaryIO) -> None:

@@ -51,6 +51,10 @@ AssetsOption = Annotated[
         "With --name: an asset that the coalition decides on, as an export. May be repeated.",
     ),
 ]
+KeepOption = Annotated[
+    list[str] | None,
+    option("COLUMN", "With --asset: a column that may leave. May be repeated. It closes the export."),
+]
 PurposeOption = Annotated[
     str, option("NAME", "With --asset or --table: the purpose of the steps. Default: research.")
 ]
@@ -94,7 +98,7 @@ FingerprintOption = Annotated[
 @command(
     app,
     "invite",
-    "comity coalition invite --name study --asset partner_export --closed",
+    "comity coalition invite --name study --asset partner_export --keep ward --keep days",
     "comity coalition invite --name study --asset partner_export --member clinic.example --member registry.example",
     "comity coalition invite --name study --table visits.csv --person patient_id --member clinic.example",
     "comity coalition invite --name study --policy study.toml --taxonomy comity/taxonomy.toml",
@@ -117,6 +121,7 @@ def invite(
     approval: ApprovalOption = "",
     encoding: EncodingOption = "",
     closed: ClosedOption = None,
+    keep: KeepOption = None,
 ) -> None:
     """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
 
@@ -152,11 +157,14 @@ def invite(
         )
     if closed is not None and not asset:
         raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
+    if keep and (closed is False or not asset):
+        raise ConfigError("--keep lists the columns of a closed export: add --asset, and leave out --open")
+    closed = True if keep else closed
     tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
     founding = None
     if name:
         rules = partial(Founding.of, name, asset or [], purpose or "research", policy or [], taxonomy, tables)
-        founding = rules(is_closed=bool(asset) and wants_closed(closed, as_json=at.as_json))
+        founding = rules(is_closed=bool(asset) and wants_closed(closed, as_json=at.as_json), keep=keep or [])
         if asset and closed is None:
             founding = replace(founding, fallback=rules())
         founding.say_terms(at, 1 + len(member) if member else 2, guesses)

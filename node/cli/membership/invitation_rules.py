@@ -54,6 +54,7 @@ class Founding:
         tables: str = "",
         *,
         is_closed: bool = False,
+        keep: Sequence[str] = (),
     ) -> Founding:
         """Read and check the rules, so that a mistake in them costs no code. `tables` is TOML for proposed rules.
 
@@ -65,7 +66,7 @@ class Founding:
         if not has_form(purpose, Word):
             raise ConfigError("--purpose: write lower-case letters, digits and underscores")
         patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
-        files = shared_files(name, patterns, purpose, is_closed=is_closed)
+        files = shared_files(name, patterns, purpose, is_closed=is_closed, keep=keep)
         if tables and not patterns:
             files = {TAXONOMY_FILE: files[TAXONOMY_FILE], POLICY_FILE: f'[[purposes]]\nname = "{purpose}"\n'}
         files[POLICY_FILE] += tables
@@ -122,11 +123,12 @@ class Founding:
     def _say_exports(self, at: SigningOptions) -> None:
         review = f"{REVIEW} --coalition {word(self.name)}"
         closed = sorted({name for source in self.policies for name in source.policy.closed})
+        is_listed = any(rule.export is not None for source in self.policies for rule in source.policy.assets)
         if closed:
             steps.tell(
                 at,
                 f"Exports are closed: an asset of the class {' or '.join(closed)} stores only its listed columns.",
-                f"To list them, its writer runs it once, and then: {review}",
+                f"To list {'further ones' if is_listed else 'them'}, its writer runs it once, and then: {review}",
             )
         elif RULES_FILE in self.files:
             steps.tell(

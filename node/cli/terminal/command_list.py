@@ -37,8 +37,9 @@ GROUPS: Final = {
         "evidence": "Check the evidence of a TPM or a confidential machine.",
     },
     "Work with partners": {
+        "share": "Give partners a table through your node.",
         "offer": "Offer a table for the pooled queries of partners.",
-        "release": "Agree to share an asset with a partner.",
+        "release": "Approve that a partner gets an asset.",
         "owner-policy": "Say how you consent to the use of your data.",
         "waive": "Waive your consent right over outputs.",
         "transition": "List waivers; allow a lower tier or another coalition.",

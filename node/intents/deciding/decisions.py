@@ -54,6 +54,7 @@ from comity.node.facts.automation_credentials import is_apart
 from comity.node.facts.exports import closed_among
 from comity.node.facts.salting import PermittedIntent, salted_outputs
 from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.intents.deciding import filing, joint_decision
 from comity.node.intents.deciding.joint_decision import (
     CoalitionAnswer,
@@ -196,7 +197,17 @@ def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAns
         sealed=sorted(outputs),
         sealed_inputs=sorted(inputs),
         salted=sorted(salted_outputs(step)),
+        shared=_shared_outputs(met, decided[0].core),
         closed_inputs=closed_among(read_by_all) if has_list else [],
+    )
+
+
+def _shared_outputs(met: StepAnswer, core: CoalitionCore) -> list[str]:
+    """The outputs that are shared. Partners get no version of a preview, a sample or a dry run."""
+    if met.apart or met.way != "staged":
+        return []
+    return sorted(
+        asset for asset in {output.asset for output in met.outputs} if sharing_coalitions(core, asset)
     )
 
 

@@ -50,7 +50,7 @@ def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
         return []
     signs = {asset_id(core, output.asset): output.sign for output in form.outputs}
     unmatched = {
-        asset: sign_for(asset, sign) for asset, sign in signs.items() if lacks_entry(core, asset, sign)
+        asset: sign_for(core, asset, sign) for asset, sign in signs.items() if lacks_entry(core, asset, sign)
     }
     if not unmatched:
         return []

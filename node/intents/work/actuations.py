@@ -48,7 +48,7 @@ from comity.node.intents.work.verifications import verification_of
 from comity.node.messages.terms import cause_of
 from comity.node.messages.validation_errors import misfit
 from comity.node.store.rows import Withheld
-from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, Start
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, SharedFile, Start
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.deciding.editions import Edition, excess
@@ -489,6 +489,10 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         signature=form.signature if claim.state.context_key else b"",
         seal=form.seal or None,
     )
+    if form.shared_digest and not claim.state.context_key:
+        # An attested process signs only the content, and a reader must get nothing else under its tier.
+        shared = SharedFile(id_in_form(form.shared_digest, "shared_digest"), form.shared_size)
+        body = msgspec.structs.replace(body, shared=shared)
     if outcome == "promoted":
         require_within(body, permitted)
         body = _with_withheld_columns(core, body, permitted, form.columns_withheld)

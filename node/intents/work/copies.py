@@ -55,11 +55,14 @@ from comity.protocol.writing.identifiers import sha256
 from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 
-def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
+def releasable_to(
+    core: CoalitionCore, actuation: bytes, form: ReleaseForm, *, through_node: bool = False
+) -> ReleaseAnswer:
     """Whether a member, or everybody else, may get a copy of a version of this organization now.
 
     The version must be valid under today's rules, policy must release it, and its approvers and owners must agree
     (`clearance/table.py`). Otherwise the answer is no, with causes. Only `form.copying` records an allowed copy.
+    With `through_node`, its record says that the member fetches it from this node.
 
     Raises:
         Refused: `not_found`: no own version; `form_invalid`: no member of the only coalition; `governance_missing`.
@@ -71,7 +74,7 @@ def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> R
         raise Refused("form_invalid", f"member: {form.member!r:.80} is not a member of the coalition", 422)
     request = copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
     try:
-        answer = _allow_copy(clear(request), copying=form.copying)
+        answer = _allow_copy(clear(request), copying=form.copying, through_node=through_node)
     except NotCleared as refusal:
         if refusal.code == OUT:
             raise
@@ -88,19 +91,20 @@ def releasable_to(core: CoalitionCore, actuation: bytes, form: ReleaseForm) -> R
     return answer
 
 
-def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool) -> ReleaseAnswer:
+def _allow_copy(cleared: Cleared[Literal["copy"]], *, copying: bool, through_node: bool) -> ReleaseAnswer:
     """Allow a copy. If it is about to be made, its record is stored first, and its sidecar comes with the answer."""
     request = cleared.request
     (requested,), receiver = request.versions, request.receiver
     ((core, version),) = sharing(*requested, receiver)
-    record = copy_record_id(core.holdings, version, receiver)
+    record = copy_record_id(core.holdings, version, receiver, in_exchange=copying and not through_node)
     if not copying:
         return ReleaseAnswer(True, record=record.hex() if record else "")
     _note_waiting(request)
     forget_copies(core, version, receiver)
     if record is None:
         approvals = (approval.id for twin in request.records for approval in approvals_of(*twin, receiver))
-        copy = release(core.identity.author, version, receiver, core.clock.now(), *approvals)
+        now = core.clock.now()
+        copy = release(core.identity.author, version, receiver, now, *approvals, through_node=through_node)
         to_notify = set(version.header.governance.owners if version.header.governance else ())
         if any(has_results(coalition.holdings) for coalition in core.coalitions):
             # A recipient reads the version that it got last, so it has to know of the copy.

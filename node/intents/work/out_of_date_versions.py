@@ -1,4 +1,4 @@
-"""Tells stores which own versions are out of date, and records what they have deleted. The node never touches data."""
+"""Tells stores which own versions are out of date, and records what they have deleted."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersio
     version = held_version(core, version_id)
     body, is_own = version.body, version.member == core.identity.member
     twins = with_twins(core, version) if is_own else ()
-    copied = tuple(sorted({member for holder, twin in twins for member in recipients(holder.holdings, twin)}))
+    in_exchanges = (recipients(holder.holdings, twin, in_exchange=True) for holder, twin in twins)
+    copied = tuple(sorted(set[str]().union(*in_exchanges)))
     # A restore may have lost the record of a copy.
     is_restored = any(not restore.predates(version.record) for restore in core.restored.read())
     may_have_copy = bool(copied) or is_restored

@@ -17,6 +17,7 @@ from comity.node.core.crossings import crossed_by, together
 from comity.node.core.heads import newest_heads, standing_heads
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.automation_credentials import usual_realm
+from comity.node.facts.shares import file_type_of
 from comity.node.facts.versions import run_behind
 from comity.node.intents.work.sidecars import admit_sidecar, sidecar_for
 from comity.node.messages.escaping import named
@@ -140,16 +141,22 @@ def _compare_with_record(
             f"{asset} has a salted digest, which this step cannot verify: upgrade Comity in its environment"
         )
         return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
-    if content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size):
+    if form.fetched:
+        file = version.body.shared or content
+        is_changed = not file_type_of(version.body) or (file.digest, file.size) != (digest, form.size)
+    else:
+        is_changed = content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size)
+    if is_changed:
         changed = _explain_mismatch(core, form, version, sidecar_version)
         keys = list(version.body.pseudonym_keys)
         return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
+    has_counted_rows = content.bound_by != "nothing" and (bool(content.columns) or not form.fetched)
     needs_sidecar = version.member == core.identity.member and not form.sidecar
     return ReadAnswer(
         admitted=True,
         actuation=wanted.hex(),
-        rows=None if content.bound_by == "nothing" else content.rows,
-        bound=content.bound_by != "nothing",
+        rows=content.rows if has_counted_rows else None,
+        bound=form.fetched or content.bound_by != "nothing",
         sidecar=sidecar_for(core, wanted, own=True) if needs_sidecar else "",
     )
 

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 import structlog
@@ -19,15 +19,11 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.records_for_ask import records_within
-from comity.attestation.machines.supporting_records import authorities
-from comity.node.clearance.clearing import Cleared, NotCleared, clear, unmet_by
-from comity.node.clearance.copy_status import reason_of
-from comity.node.clearance.request import HeldPermit, Remedy, Request, permits_of
+from comity.node.clearance.clearing import Cleared, unmet_by
+from comity.node.clearance.request import Request, permits_of
 from comity.node.client.forms import StartAnswer, StartForm
 from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs, named_here
 from comity.node.facts.record_limits import upgrade_hint
@@ -45,8 +41,14 @@ from comity.node.home.home import Home
 from comity.node.home.sealing_secrets import all_secrets, sealing_secret, secret_named
 from comity.node.intents.deciding import decisions
 from comity.node.intents.work import starts
-from comity.node.intents.work.reported_refusals import note_held_back
-from comity.protocol.bodies.execution import Ask, Intent, Permit, ShareRelease
+from comity.node.intents.work.permitted_reads import (
+    clear_for_reader,
+    clear_or_renew,
+    decision_records,
+    own_inputs,
+    partners_permit,
+)
+from comity.protocol.bodies.execution import Permit, ShareRelease
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame
@@ -60,11 +62,6 @@ from comity.protocol.exchange.sealing import (
 )
 from comity.protocol.limits import KEYS_MAX
 from comity.protocol.writing.verified import VerifiedRecord, only
-
-_REQUEST_BYTES: Final = 64 * KEYS_MAX
-"""Room in a frame for the ids of the versions, and the signatures."""
-_LAPSES: Final = ("permit_expired", "voted_twice")
-"""The causes after which the same request may get a new permit."""
 
 KeyUse: TypeAlias = Literal["own_key", "partner_key", "check", "look"]
 
@@ -139,9 +136,7 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
         Refused: `sealing_unready`, `store_set_back`, `key_refused`.
     """
     core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
-    releases = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
-    own_releases = (release for release in releases if release.member == core.identity.member)
-    recorded = {version_id for release in own_releases for version_id in release.body.versions}
+    recorded = given_before(core, giving)
     keys: Keys = {}
     unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
     # Each version, and whether its file may have been sealed in place.
@@ -162,12 +157,19 @@ def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_byt
                 keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
             if seals and version.id not in recorded:
                 unrecorded[body.asset].append(version.id)
-    _record_release(core, giving, unrecorded)
+    record_release(core, giving, unrecorded)
     return keys
 
 
-def _record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
-    """Record on disk that the keys of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
+def given_before(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
+    """The versions whose keys, or whose files, this organization has recorded as given under the same permit."""
+    releases = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
+    own = (release.body for release in releases if release.member == core.identity.member)
+    return {version_id for release in own if release.files == giving.files for version_id in release.versions}
+
+
+def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
+    """Record on disk that keys or files of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
     records = [
         core.identity.author.write(
             "share_release",
@@ -181,7 +183,7 @@ def _record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[st
     # The reader keeps the record too, so that a restored writer gets it back.
     reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:
-        raise Refused("key_refused", "the giving of the keys cannot be recorded")
+        raise Refused("key_refused", "the writer's node cannot record what it gives")
 
 
 def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
@@ -210,42 +212,6 @@ def _give_under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *
     _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
     giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
     return _wrap_keys(give(cleared, home, giving, same_bytes=same_bytes), recipient)
-
-
-def _cleared_for_key(request: Request[KeyUse]) -> Cleared[KeyUse]:
-    """Clear keys. A partner learns no reason from a coalition that it is not in, and none about this node.
-
-    The first unmet condition sets the refusal. A lapsed permit or a lost quorum is `permit_expired`. Other faults of
-    the permit keep their code, as do an operator's problems unless a partner asks. The rest is `key_refused`.
-    """
-    try:
-        return clear(request)
-    except NotCleared as refusal:
-        first = refusal.unmet[0]
-        if first.remedy is Remedy.NEW_DECISION:
-            code = "permit_expired" if refusal.code in _LAPSES else refusal.code
-            raise Refused(code, refusal.message) from None
-        if not request.receiver and first.remedy is Remedy.OPERATOR:
-            raise
-        reason = reason_of(first)
-        if request.receiver and first.core is not request.core:
-            reason = "its writer's node holds it back. Ask its writer why"
-        asset = first.asset or request.versions[0][1].body.asset
-        raise Refused("key_refused", f"{asset} gets no key: {reason}") from None
-
-
-def _clear_or_renew(request: Request[Literal["own_key"]]) -> Cleared[Literal["own_key"]]:
-    """Clear the permits of an own step. If one has lapsed, the members are asked again."""
-    try:
-        return clear(request)
-    except NotCleared as refusal:
-        lapsed = [unmet for unmet in refusal.unmet if unmet.cause.code in _LAPSES]
-        if not lapsed:
-            raise
-        for coalition, intent, _ in request.permits:
-            if any(unmet.core is coalition for unmet in lapsed):
-                coalition.ask_again(intent.id)
-        raise Refused("permit_expired", lapsed[0].cause.message) from None
 
 
 def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: str, intent: bytes) -> Keys:
@@ -286,7 +252,7 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
         raise Refused("not_permitted", "the intent has no permit")
     same_bytes = form.same_bytes_in is not None
     permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
-    in_force = _clear_or_renew(Request("own_key", core, permits=permits))
+    in_force = clear_or_renew(Request("own_key", core, permits=permits))
     for step_permit in permits:
         coalition, intent, permit = step_permit
         permitted = permitted_classes(intent.body, permit.body.claims)
@@ -298,7 +264,7 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
                 by_writer[origin, version.member].append(version)
         for (origin, writer), versions in by_writer.items():
             if writer == core.identity.member:
-                cleared = _cleared_for_key(
+                cleared = clear_for_reader(
                     Request("own_key", origin, [(origin, version) for version in versions], [step_permit])
                 )
                 wanted.wrapped.append(
@@ -319,16 +285,8 @@ def _key_requests(
     core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
 ) -> Iterator[AskKeysFrame]:
     """The requests to one writer. It may not have voted, so they bring the records of the decision."""
-    body, holdings, recipient = permit.body, core.holdings, form.recipient
-    relied = (record_id for ask in holdings.get_all([body.ask], Ask) for record_id in ask.body.relied)
-    ids = (permit.id, body.intent, body.ask, *body.votes, *relied)
-    decision = [record for record in map(holdings.get, ids) if record]
-    signers = (record.authority for record in decision if record.authority)
-    chains = (record for signer in signers for record in authorities(holdings, signer))
-    by_id = {record.id: record.record for record in (*chains, *decision)}
-    records = records_within(FRAME_RECORDS_BYTES_MAX - _REQUEST_BYTES, by_id.values())
+    recipient, encoded = form.recipient, decision_records(core, permit)
     signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
-    encoded = tuple(record.encoded() for record in records)
     same_bytes = form.same_bytes_in is not None
     for portion in _portions(versions):
         yield AskKeysFrame(
@@ -354,31 +312,17 @@ def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> byte
     must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
     A version that needs its own approval must have been copied to the partner; that approval may have expired since.
     """
-    permit = core.holdings.get(request.permit, Permit)
-    intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
-    node = core.holdings.directory.find(permit.header) if permit is not None else None
-    if permit is None or intent is None or node is None:
+    _, intent, permit = held = partners_permit(core, request.permit, "partner_key")
+    node = core.holdings.directory.find(permit.header)
+    if node is None:
         raise Refused("key_refused", "the request has no permit")
     if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
         raise Refused("key_refused", "the node that has the permit has not signed the request")
     classes = permitted_classes(intent.body, permit.body.claims)
     require_attested(classes, Recipient(request.recipient, request.attested))
-    inputs = {version.id: version for _, version in inputs_permitted(core, intent, classes)}
-    requested = (inputs[version_id] for version_id in set(request.versions) if version_id in inputs)
-    versions = [version for version in requested if version.member == core.identity.member]
-    if len(versions) < len(set(request.versions)):
-        raise Refused("key_refused", "the permit does not name such a version of this writer as an input")
+    versions = [(core, version) for version in own_inputs(held, request.versions, "partner_key")]
     same_bytes = request.same_bytes and len(versions) == 1
-    permits = [HeldPermit(core, intent, permit)]
-    try:
-        cleared = _cleared_for_key(
-            Request("partner_key", core, [(core, version) for version in versions], permits, intent.member)
-        )
-    except Refused as refusal:
-        if refusal.code == "key_refused":
-            for version in versions:
-                note_held_back(core, version, intent.member)
-        raise
+    cleared = clear_for_reader(Request("partner_key", core, versions, [held], intent.member))
     return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
 
 
@@ -395,7 +339,7 @@ def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> b
         raise Refused(
             "key_refused", f"a check has no permit, so only {version.member} can check {version.body.asset}"
         )
-    cleared = _cleared_for_key(Request("check", core, [(core, version)]))
+    cleared = clear_for_reader(Request("check", core, [(core, version)]))
     _wrap_keys({}, form.recipient.key)
     giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
     keys = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)

@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
@@ -60,6 +60,7 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
+    from comity.steps.storage.disk.large_files import WriteContent
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
     from comity.steps.tables.digest import TableDigest
@@ -302,6 +303,21 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def describe(self, staged: StagedTable) -> MeasuredVersion:
         return MeasuredVersion(staged.digest.digest, staged.digest.size, staged.digest.media_type, 0, [])
+
+    def shared_file(self, staged: StagedTable, prepared: PreparedTable) -> WriteContent:
+        from comity.steps.tables.batches import Batches
+        from comity.steps.tables.kept_types import typed
+        from comity.steps.tables.parquet_batches import write_table
+
+        def write(file: BinaryIO) -> None:
+            if not isinstance(prepared.table, Batches):
+                write_table(typed(prepared.table, prepared.types), file)
+                return
+            with self._opened(writes=False) as connection:
+                stored = StoredTable(connection, table_of(staged.name))
+                write_table(Batches(stored.schema, stored.tables()), file)
+
+        return write
 
     def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
         with self._transaction() as change:

@@ -102,5 +102,9 @@ class NamedFile(Files):
         # The next writer says how many versions are kept. A reader deletes none.
         return StoredAsset(name, replace(self, versions=VERSIONS_MAX).in_place, tuple(path))
 
+    def has_location_for(self, name: str) -> bool:
+        del name
+        return True
+
     def of_partner(self, name: str) -> PartnerInput:
         return PartnerInput(name, FolderExchange(Path(self.base)), FILE_BYTES_MAX, {self.form: self.name})

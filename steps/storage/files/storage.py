@@ -367,6 +367,14 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
     def describe(self, staged: StagedFile) -> MeasuredVersion:
         return MeasuredVersion(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
 
+    def shared_file(self, staged: StagedFile, prepared: PreparedFile) -> WriteContent:
+        def write(file: BinaryIO) -> None:
+            with disk_errors(f"{staged.beside} cannot be read"):
+                copy_of(OpenFile(staged.beside))(file)
+            file.write(prepared.salt_beside)
+
+        return write
+
     def promote(self, slot: Slot, staged: StagedFile, sidecar: bytes) -> None:
         del slot
         if not self.place.promote(

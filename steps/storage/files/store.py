@@ -21,7 +21,7 @@ from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.exchange.deleting import delete_copies
-from comity.steps.storage.exchange.location import Exchange, name_of
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange, name_of
 from comity.steps.storage.exchange.partner_copies import (
     NOT_PUBLISHED,
     CopyOutcome,
@@ -132,6 +132,10 @@ class Files(Store):
     def of_partner(self, name: str) -> PartnerInput:
         exchange = self._locations(self.read_from or self.exchange).of(name.partition("/")[0])
         return PartnerInput(name, exchange, self.partner_bytes_max)
+
+    def has_location_for(self, name: str) -> bool:
+        locations = self._locations(self.read_from or self.exchange).locations
+        return not locations.keys().isdisjoint((name.partition("/")[0], EVERYBODY))
 
     def parsed(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadBounds, parse_table

@@ -1,0 +1,142 @@
+"""The node's tasks for shares: answers partners' requests for files, and deletes the files that no longer stay.
+
+Disks are read and written in threads of their own, and decisions get their turns between two calls of the core.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from functools import partial
+from itertools import chain
+from typing import Final
+
+import trio
+
+from comity.attestation.machines.releasing import subject_of
+from comity.gossip.transport import PeerName
+from comity.node.client.problems import Refused
+from comity.node.client.share_forms import TRANSFER_BROKEN
+from comity.node.core.core import CoalitionCore
+from comity.node.core.service import Service
+from comity.node.core.worker_thread import LANE
+from comity.node.facts.shares import sharing_coalitions
+from comity.node.home.shared_files import SharedFiles, Wanted, read_range
+from comity.node.intents.work import fetches, shares
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.file_ranges import AskFiles, FileRange
+from comity.protocol.exchange.frames import ProblemFrame
+from comity.protocol.limits import FRAME_BYTES_MAX
+from comity.protocol.writing.encoding import decode
+from comity.protocol.writing.identifiers import member_of
+
+LOOK_EVERY_S: Final = 1.0
+"""Interval in which the node looks for new approvals of shared versions, and for reports on them."""
+ALL_EVERY_S: Final = 300.0
+"""Interval in which it looks at all partitions: a policy, a restore or the time may have changed their state."""
+PARTITIONS_AT_ONCE: Final = 16
+"""Partitions of one call of the core: some hundredths of a second."""
+
+
+class ShareService:
+    """Serves the shared files of a node, in all of its coalitions."""
+
+    def __init__(self, files: SharedFiles) -> None:
+        self.files = files
+
+    async def answer(self, service: Service, peer: PeerName, payload: bytes) -> bytes:
+        """Answer a peer's request for a range of files (the transport's handler)."""
+        # All transfers share one lane, so a vote waits for one range at most.
+        lane = LANE.set(self)
+        try:
+            if peer in service.ended or peer in service.former:
+                raise Refused("fetch_refused", "its certificate has ended, or its organization has left")
+            request = decode(payload, AskFiles, FRAME_BYTES_MAX)
+            await service.admit(peer, request.records)
+            form, paths = await service.call(fetches.give, service.core, self.files, member_of(peer), request)
+            length = form.length(request.offset)
+            return await trio.to_thread.run_sync(read_range, form.heading(), paths, request.offset, length)
+        except Refused as exc:
+            problem = ProblemFrame(exc.code, exc.message[:255])
+        except DecodeError as exc:
+            problem = ProblemFrame("frame_wrong", str(exc)[:200])
+        except OSError as exc:
+            problem = ProblemFrame(TRANSFER_BROKEN, f"its node cannot read the file: {exc.strerror}")
+        finally:
+            LANE.reset(lane)
+        return FileRange(problem=problem).heading()
+
+    async def settle(self, service: Service, asset: str, partitions: Collection[str]) -> None:
+        """Release the approved results of some partitions, and delete the files that no longer stay."""
+        ordered = sorted(partitions)
+        for first in range(0, len(ordered), PARTITIONS_AT_ONCE):
+            portion = ordered[first : first + PARTITIONS_AT_ONCE]
+            for wanted in await service.call(shares.settle, service.core, self.files, asset, portion):
+                await trio.to_thread.run_sync(self.files.keep_only, wanted)
+
+    async def settle_asset(self, service: Service, asset: str) -> None:
+        """As `settle`, for all partitions of an asset that have files."""
+        folders = set(await trio.to_thread.run_sync(self.files.folders, asset))
+        made = await service.call(_partitions_of, service.core, asset)
+        by_folder = {self.files.folder_of(asset, partition): partition for partition in made}
+        await self.settle(service, asset, [by_folder[folder] for folder in folders & by_folder.keys()])
+        for folder in folders - by_folder.keys():
+            await trio.to_thread.run_sync(self.files.keep_only, Wanted(folder))
+
+    async def remove_unshared(self, service: Service) -> None:
+        """Delete the files of assets that are no longer shared. A coalition that is out may still share them."""
+        # An asset that is shared after this listing has no folder in it.
+        folders = await trio.to_thread.run_sync(self.files.folders)
+        if not folders or service.core.coalitions.out:
+            return
+        shared = set(map(self.files.folder_of, await service.call(_shared_assets, service.core)))
+        for folder in folders:
+            if folder not in shared:
+                await trio.to_thread.run_sync(self.files.remove, folder)
+
+    async def follow(self, service: Service) -> None:
+        """Keep the files of all coalitions in line with the records, until cancelled."""
+        LANE.set(self)
+        all_at = trio.current_time()
+        while True:
+            if trio.current_time() >= all_at:
+                await service.unharmed("this node", partial(self._settle_all, service))
+                all_at = trio.current_time() + ALL_EVERY_S
+            if any(other.core.reported for other in service.all()):
+                await service.unharmed("this node", partial(self._settle_reported, service))
+            await trio.sleep(LOOK_EVERY_S)
+
+    async def _settle_all(self, service: Service) -> None:
+        await self.remove_unshared(service)
+        has_shares = any(other.core.shares for other in service.all())
+        for asset in await service.call(_shared_assets, service.core) if has_shares else ():
+            await self.settle_asset(service, asset)
+
+    async def _settle_reported(self, service: Service) -> None:
+        while any(other.core.reported for other in service.all()):
+            for asset, partitions in (await service.call(_take_reported, service.core)).items():
+                await self.settle(service, asset, partitions)
+
+
+def _take_reported(core: CoalitionCore) -> Mapping[str, set[str]]:
+    """Some shared partitions with a new record about a version, or about copies of the whole asset."""
+    slots: defaultdict[str, set[str]] = defaultdict(set)
+    by_subject = {subject_of(asset): asset for asset in _shared_assets(core)}
+    for coalition in core.coalitions:
+        subjects = [coalition.reported.pop() for _ in range(min(PARTITIONS_AT_ONCE, len(coalition.reported)))]
+        for asset in (by_subject[subject] for subject in subjects if subject in by_subject):
+            slots[asset] |= _partitions_of(core, asset)
+        for version in coalition.holdings.get_all(subjects, Actuation):
+            if sharing_coalitions(core, version.body.asset):
+                slots[version.body.asset].add(version.body.partition)
+    return slots
+
+
+def _shared_assets(core: CoalitionCore) -> list[str]:
+    return sorted({asset for coalition in core.coalitions.present() for asset in coalition.shares})
+
+
+def _partitions_of(core: CoalitionCore, asset: str) -> set[str]:
+    heads = (other.store.heads(asset, coalition=other.coalition) for other in core.coalitions)
+    return {head.partition for head in chain.from_iterable(heads)}

@@ -1,0 +1,104 @@
+"""`comity share`: gives partners the versions of an asset through the node, lists the shares, or stops one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
+from comity.node.cli.terminal.output import show_lines
+from comity.node.cli.terminal.words import minute
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import assets_as_written
+
+if TYPE_CHECKING:
+    from comity.node.client.share_forms import ShareRecipient, ShareState
+
+app = new_app()
+
+
+@command(
+    app,
+    "share",
+    "comity share partner_export",
+    "comity share partner_export --to institute.example",
+    "comity share",
+    "comity share partner_export --stop",
+)
+def share(
+    at: CommonOptions,
+    asset: Annotated[str, argument("ASSET", "An own asset whose step returns a table.")] = "",
+    to: Annotated[
+        list[str] | None, option("MEMBER", "Only this partner. Default: today's members. May be repeated.")
+    ] = None,
+    stop: Annotated[bool, flag("--stop", "End the share at once, or with --to for these partners.")] = False,
+) -> None:
+    """Share an asset with partners through your node. Without an asset, list the shares and who has fetched what.
+
+    The share begins with the asset's next version. The node then keeps its rows, and gives them to a partner's step
+    that has a permit. Releases and approvals of the policy still apply. A second share of an asset adds recipients.
+
+    The node has to run.
+    """
+    from comity.node.client import NodeClient, share_client
+    from comity.node.client.share_forms import ShareForm
+
+    if not asset and (to or stop):
+        raise ConfigError("--to and --stop need an asset: comity share ASSET")
+    client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
+    if asset:
+        states = share_client.change_share(client, ShareForm(asset, to or [], stop))
+    else:
+        states = share_client.shares(client)
+    lines = [line for state in states for line in ("", *_lines(state))][1:]
+    if stop:
+        lines.append("Partners keep what they have fetched.")
+    nothing = ["Nothing is shared. Begin with `comity share ASSET`."]
+    show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing)
+
+
+def _name(state: ShareState) -> str:
+    return assets_as_written(state.asset.partition("/")[2])
+
+
+def _lines(state: ShareState) -> Iterator[str]:
+    if not state.recipients:
+        yield f"{_name(state)} is no longer shared in {state.coalition}."
+        return
+    members = ", ".join(recipient.member for recipient in state.recipients)
+    yield f"{_name(state)} is shared with {members} in {state.coalition}, since {minute(state.since)}."
+    yield from (f"  {line}" for line in _columns(state))
+    if state.has_file:
+        yield f"  The node has version {state.generation}, and keeps {state.bytes_kept:,} bytes of this asset."
+    else:
+        yield "  The share begins with the next version: materialize the asset."
+    yield from (f"  Missing: {sentence}" for sentence in state.missing)
+    for recipient in state.recipients:
+        yield f"  {recipient.member} {_fetched(recipient)}."
+        yield from (f"    Missing: {sentence}" for sentence in recipient.missing)
+
+
+def _columns(state: ShareState) -> Iterator[str]:
+    columns = ", ".join(state.columns)
+    if state.is_closed:
+        yield f"Columns that leave: {columns or 'none yet'}."
+        return
+    yield (
+        f"Columns that leave: {columns}, and any new one."
+        if columns
+        else "Every column leaves that no rule withholds."
+    )
+    yield f"No `keep` lists them. To close the export, run `comity policy review --coalition {word(state.coalition)}`."
+
+
+def _fetched(recipient: ShareRecipient) -> str:
+    if not recipient.fetched:
+        return "has fetched nothing"
+    partition = f" of partition {recipient.fetched_partition}" if recipient.fetched_partition else ""
+    return (
+        f"last fetched version {recipient.fetched_generation}{partition}, at {minute(recipient.fetched_at)}"
+    )

@@ -1,0 +1,52 @@
+"""Reads and writes the notes of shares: the own shares of a coalition, and the assets that partners share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+
+from comity.node.client.share_forms import Share
+from comity.node.home.home import Home
+from comity.node.home.private_files import read_file, write_file
+from comity.protocol.errors import ConfigError
+
+NOTE_BYTES_MAX: Final = 64 * 1_048_576
+"""More than a hundred thousand shares."""
+T = TypeVar("T")
+
+log = structlog.get_logger("comity.node")
+
+
+def read_shares(home: Home) -> dict[str, Share]:
+    """The shares by asset. A damaged note shares nothing."""
+    return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
+
+
+def write_shares(home: Home, shares: Iterable[Share]) -> None:
+    """Raises: ConfigError: the note cannot be written."""
+    write_file(home.shares, msgspec.json.encode(list(shares)))
+
+
+def shared_by_partners(home: Home, listed: Iterable[str] = ()) -> set[str]:
+    """The assets that partners have ever listed as shared, with those that they list now."""
+    known = _read(home.shared_by_partners, set[str]) or set()
+    if new := set(listed) - known:
+        try:
+            write_file(home.shared_by_partners, msgspec.json.encode(sorted(known | new)))
+        except ConfigError as exc:
+            log.warning("shares_unusable", detail=str(exc))
+    return known | new
+
+
+def _read(path: Path, form: type[T]) -> T | None:
+    if not path.exists():
+        return None
+    try:
+        return msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=form)
+    except (ConfigError, msgspec.DecodeError, UnicodeDecodeError) as exc:
+        log.warning("shares_unusable", detail=f"{path}: {exc}")
+        return None

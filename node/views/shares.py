@@ -1,0 +1,147 @@
+"""`comity share`: the columns that a share lets leave, what it still lacks, and who has fetched which version.
+
+Functions of the core.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from comity.attestation.machines.releasing import MEMBER, ReleaseNeeds, agreements, subject_of
+from comity.attestation.policy.releases import EVERYBODY, releasable_classes
+from comity.node.clearance.clearing import unmet_by
+from comity.node.clearance.copy_status import copy_causes, copy_request
+from comity.node.client.share_forms import ShareRecipient, ShareState
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing
+from comity.node.core.peers import PeerConnection
+from comity.node.facts.assets import governance_in, governs, named_here
+from comity.node.facts.exports import list_of, review_command
+from comity.node.facts.results import VersionRecord, is_copied
+from comity.node.facts.unconfirmed_restore import restore_refusal, term_of
+from comity.node.home.shared_files import SharedFiles
+from comity.node.messages.copy_causes import copy_lacks
+from comity.node.views.uses import in_portions
+from comity.protocol.bodies.execution import Actuation, Permit, ShareRelease
+from comity.protocol.exchange.sealing import keys_subject
+from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.spelling import column_as_written
+
+RECORDS_READ_MAX: Final = 1_000
+"""The newest records of an asset's fetches that are read. `comity uses` reads all."""
+
+
+def relay_words(member: str, relay: str) -> str:
+    return (
+        f"{member} is reachable only through the node of {relay}, which has not agreed to pass tables on. Its operator"
+        " can set `relay_tables = true` in node.toml, and restart it. Or one of you opens a port"
+    )
+
+
+def state_of(
+    core: CoalitionCore, files: SharedFiles, asset: str, seen: Mapping[str, PeerConnection]
+) -> ShareState:
+    share = core.shares.get(asset)
+    if share is None:
+        return ShareState(asset, core.name, [])
+    newest, fetched = _newest_version(core, asset), _last_fetches(core, asset)
+    recipients = [
+        replace(
+            fetched.get(member) or ShareRecipient(member, []),
+            missing=[*_missing_for(core, asset, newest, member), *_relays_missing(member, seen)],
+        )
+        for member in share.to
+    ]
+    lists = {other: list_of(other, asset) for other in core.coalitions.present() if governs(other, asset)}
+    closed = [listed for listed in lists.values() if listed is not None]
+    columns = newest.body.content.columns if newest is not None else ()
+    if closed:
+        columns = tuple(name for name in closed[0] if all(name in listed for listed in closed))
+    missing = [
+        f"the rules of {other.name} list no columns for it. Run its step once, and then `{review_command(other)}`"
+        for other, listed in lists.items()
+        if listed == ()
+    ]
+    if core not in lists:
+        missing.append(f"the policy of {core.name} no longer covers {named_here(core, asset)}")
+    if core.restored.unconfirmed() is not None:
+        missing.append(term_of(restore_refusal(core, "the share may have been stopped since")).message)
+    return ShareState(
+        asset,
+        core.name,
+        recipients,
+        share.since,
+        list(map(column_as_written, columns)),
+        is_closed=bool(closed),
+        generation=newest.body.generation if newest is not None else 0,
+        has_file=newest is not None and files.path_of(newest.body).exists(),
+        bytes_kept=files.bytes_in(files.folder_of(asset)),
+        missing=missing,
+    )
+
+
+def _newest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
+    """The version that was recorded last, in any partition, or the one that counts in its place."""
+    heads = {head.actuation: head for head in core.store.heads(asset, coalition=core.coalition)}
+    for record in sorted(core.store.get(heads), key=lambda record: record.header.at)[-1:]:
+        if (head := standing(core.holdings, heads[record.id])) is not None:
+            return core.holdings.get(head.actuation, Actuation)
+    return None
+
+
+def _missing_for(core: CoalitionCore, asset: str, newest: VersionRecord | None, member: str) -> list[str]:
+    if member not in core.holdings.epoch.members:
+        return [f"{member} is no longer a member of {core.name}"]
+    if newest is None:
+        return [cause.message for cause in copy_lacks(asset, member, _needs_foreseen(core, asset, member))]
+    request = copy_request(core, newest, member)
+    if request.results and is_copied(core, newest, member):
+        return []
+    unmet = list(unmet_by(request))
+    return [cause.message for cause in copy_causes(request, unmet)] if unmet else []
+
+
+def _needs_foreseen(core: CoalitionCore, asset: str, member: str) -> ReleaseNeeds:
+    """The needs of a first version, by the classes of the asset's entries. Its inputs may add others."""
+    governance = governance_in(core)
+    classes = sorted({rule.data_class for rule in governance.rules_for(asset)})
+    terms = releasable_classes((bundle.policy for bundle in governance.bundles), classes, member)
+    agreed = agreements(core.holdings, core.holdings.about(subject_of(asset)), core.clock.now())
+    is_approved = any(record.body.parameters.get(MEMBER) in (member, EVERYBODY) for record in agreed)
+    approvals = terms.each_version if is_approved else terms.approvals
+    return ReleaseNeeds(terms.withheld, approvals, each_version=terms.each_version)
+
+
+def _relays_missing(member: str, seen: Mapping[str, PeerConnection]) -> Iterator[str]:
+    for node, connection in seen.items():
+        if member_of(node) == member and connection.is_relay_unwilling:
+            yield relay_words(member, member_of(connection.relay))
+
+
+def _last_fetches(core: CoalitionCore, asset: str) -> dict[str, ShareRecipient]:
+    """By member: the version that this node has given last."""
+    last: dict[str, ShareRecipient] = {}
+    rows = chain.from_iterable(in_portions(partial(core.store.filed, keys_subject(asset))))
+    for row in reversed(deque(rows, RECORDS_READ_MAX)):
+        given = (
+            row.read(ShareRelease)
+            if (row.kind, row.member) == ("share_release", core.identity.member)
+            else None
+        )
+        if given is None or not given.files:
+            continue
+        permit = core.holdings.get(given.permit, Permit)
+        member = permit.member if permit is not None else member_of(given.to or "")
+        if member in last:
+            continue
+        for version in core.holdings.get_all(given.versions[-1:], Actuation):
+            body = version.body
+            last[member] = ShareRecipient(
+                member, [], version.id.hex(), body.generation, body.partition, row.at
+            )
+    return last

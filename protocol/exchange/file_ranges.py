@@ -1,0 +1,72 @@
+"""The request for a range of shared files, and its answer. They travel on a stream of their own.
+
+An answer is the length of a `FileRange` in four bytes, that form, and then the bytes. So no node has to copy them.
+
+Spec: docs/spec/sharing.md.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import ProblemFrame, RecordBytes
+from comity.protocol.limits import ASK_RECORDS_MAX, FILE_RANGE_BYTES, KEYS_MAX
+from comity.protocol.writing.encoding import Form, decode, encode
+from comity.protocol.writing.identifiers import Digest, Natural
+
+_LENGTH_BYTES: Final = 4
+_FORM_BYTES_MAX: Final = 16 * KEYS_MAX
+
+
+class AskFiles(Form, frozen=True):
+    """Please send the files of these versions of yours, one after the other. This permit names them as inputs.
+
+    Attributes:
+        offset: the bytes of the first file that are not wanted.
+        records: the permit, and the records on which it rests.
+    """
+
+    permit: Digest
+    versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
+    offset: Natural = 0
+    records: Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=ASK_RECORDS_MAX)] = ()
+
+
+class FileRange(Form, frozen=True):
+    """The whole sizes of the files that an answer has bytes of, or why it has none.
+
+    It has `FILE_RANGE_BYTES` of the first file, or else the rest of that file and the whole of the others.
+    """
+
+    sizes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=KEYS_MAX)] = ()
+    problem: ProblemFrame | None = None
+
+    def heading(self) -> bytes:
+        """The first bytes of the answer."""
+        form = encode(self)
+        return len(form).to_bytes(_LENGTH_BYTES) + form
+
+    def length(self, offset: int) -> int:
+        """The number of bytes that follow the heading."""
+        return min(FILE_RANGE_BYTES, sum(self.sizes) - offset) if self.sizes else 0
+
+
+def split_answer(answer: bytes, offset: int) -> tuple[FileRange, memoryview]:
+    """The form and the bytes of the answer to a request with this offset.
+
+    Raises:
+        DecodeError: the answer is malformed, or has more or fewer bytes than its form says.
+    """
+    end = _LENGTH_BYTES + int.from_bytes(answer[:_LENGTH_BYTES])
+    form = decode(answer[_LENGTH_BYTES:end], FileRange, _FORM_BYTES_MAX)
+    data = memoryview(answer)[end:]
+    if bool(form.sizes) == (form.problem is not None):
+        raise DecodeError("an answer has either files or a problem")
+    if len(data) != form.length(offset):
+        raise DecodeError(f"an answer has {len(data)} bytes of files, and announces {form.length(offset)}")
+    if len(form.sizes) > 1 and sum(form.sizes) - offset > FILE_RANGE_BYTES:
+        raise DecodeError("an answer with several files has a part of one")
+    return form, data
