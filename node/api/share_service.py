@@ -34,7 +34,7 @@ from comity.protocol.writing.identifiers import member_of
 LOOK_EVERY_S: Final = 1.0
 """Interval in which the node looks for new approvals of shared versions, and for reports on them."""
 ALL_EVERY_S: Final = 300.0
-"""Interval in which it looks at all partitions: a policy, a restore or the time may have changed their state."""
+"""Interval in which it looks at all partitions: a confirmed restore, or the time, may have changed their state."""
 PARTITIONS_AT_ONCE: Final = 16
 """Partitions of one call of the core: some hundredths of a second."""
 
@@ -98,9 +98,10 @@ class ShareService:
     async def follow(self, service: Service) -> None:
         """Keep the files of all coalitions in line with the records, until cancelled."""
         LANE.set(self)
-        all_at = trio.current_time()
+        all_at, changes = trio.current_time(), list[trio.Event]()
         while True:
-            if trio.current_time() >= all_at:
+            if trio.current_time() >= all_at or any(change.is_set() for change in changes):
+                changes = [other.governance_changed() for other in service.all()]
                 await service.unharmed("this node", partial(self._settle_all, service))
                 all_at = trio.current_time() + ALL_EVERY_S
             if any(other.core.reported for other in service.all()):

@@ -1,0 +1,414 @@
+"""`comity share` with scripts: who gets which bytes, what the writer's node keeps, and how a transfer fails."""
+
+from __future__ import annotations
+
+import logging
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import configure
+from comity.node.client import NodeError, share_client
+from comity.node.client.share_forms import FetchForm
+from comity.node.core.service import Service
+from comity.node.intents.work import fetches
+from comity.protocol.bodies.execution import ShareRelease
+from comity.protocol.exchange.file_ranges import AskFiles
+from comity.protocol.writing.body_decoding import decode_body
+from comity.steps.course import fetching
+from moved_clock import MovedClock
+from ports import free_ports
+from scripted import files, make
+from sealed_study import CLEAR, EACH_VERSION, MARKER, RELEASED, SEALED, table
+from shared_study import large_table, shared_study
+from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore
+
+pytestmark = pytest.mark.slow_file
+
+
+def refusal(work, *arguments, **options) -> comity.StepError:
+    with pytest.raises(comity.StepError) as caught:
+        work(*arguments, **options)
+    return caught.value
+
+
+def given(study) -> list[ShareRelease]:
+    return [body for body in map(decode_body, study.north.records("study", "share_release")) if body.files]
+
+
+def after_ranges(monkeypatch, count, act):
+    """Act once, in the reader's step, when it has got so many ranges."""
+    note, seen = fetching.SharedInput._note_progress, []
+
+    def noting(self, size):
+        note(self, size)
+        seen.append(size)
+        if len(seen) == count:
+            act()
+
+    monkeypatch.setattr(fetching.SharedInput, "_note_progress", noting)
+
+
+@pytest.mark.quick
+def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
+    study = shared_study(here, shares=False)
+    study.release(1)
+    error = refusal(study.read)
+    assert (error.codes, error.retryable) == (["asset_not_shared"], False)
+
+    text = study.north.says("share", "released")
+    assert "Columns that leave: name, days, and any new one" in text
+    assert "begins with the next version" in text
+    assert refusal(study.read).codes == ["shared_file_missing"]
+    assert given(study) == []
+
+    version = study.release(2)
+    assert study.read().equals(table(2))
+    ((recipient,),) = (share["recipients"] for share in study.north.comity("share"))
+    assert (recipient["member"], recipient["fetched"], recipient["missing"]) == (INSTITUTE, version, [])
+    assert "last fetched version 2" in study.north.says("share")
+    assert not [
+        name
+        for name, data in files(study.institute.home).items()
+        if MARKER.encode() in data and "/data/" not in name
+    ]
+
+    assert "no longer shared" in study.north.says("share", "released", "--stop")
+    assert study.kept() == []
+    assert refusal(study.read).codes == ["asset_not_shared"]
+    here.restart(study.north)
+    assert study.north.comity("share") == []
+
+
+def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
+    north = shared_study(here, policy({"*/released": "health"}), shares=False).north
+    for words, told in (
+        (("released", "--to", SOUTH), "not a partner"),
+        (("released", "--to", NORTH), "not a partner"),
+        (("relased",), "does not cover"),
+        (("*",), "pattern"),
+        ((f"{INSTITUTE}/released",), "only its writer"),
+    ):
+        assert told in north.says("share", *words, status=2)
+    assert "not shared with anybody" in north.says("share", "released", "--stop", status=1)
+    assert north.comity("share") == []
+
+
+def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeypatch):
+    south = here.member(SOUTH)
+    study = shared_study(here, CLEAR, "", south)
+    study.north.comity("share", "drafts/other")
+    version, other = study.release(), study.release(asset="drafts/other")
+    assert refusal(study.read, south).codes == ["asset_not_shared"]
+    assert [row.asset for row in south.bridge.partner_assets() if row.shared] == [f"{NORTH}/drafts/other"]
+
+    with pytest.raises(comity.ReadRefused, match="only under a permit"):
+        comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
+    permitted = study.institute.step("pooled", RELEASED)
+    with pytest.raises(NodeError, match="does not name such a version"):
+        share_client.fetch(study.institute.bridge, FetchForm(permitted.intent, [version, other]))
+
+    # Another member's node names the institute's permit.
+    own, request = south.step("pooled", RELEASED), fetches.file_request
+    study.north.comity("share", "released", "--to", SOUTH)
+    share_client.fetch(study.institute.bridge, FetchForm(permitted.intent, [version]))
+    with monkeypatch.context() as patch:
+        stolen = AskFiles(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
+        patch.setattr(fetches, "file_request", lambda *arguments: request(*arguments)._replace(ask=stolen))
+        with pytest.raises(NodeError, match="another member"):
+            share_client.fetch(south.bridge, FetchForm(own.intent, [version]))
+    assert [body.permit.hex() for body in given(study)] == [permitted.permit]
+
+
+def test_each_permit_is_recorded_once_and_each_range_is_cleared(here, monkeypatch):
+    study, rows = shared_study(here), large_table(9)
+    study.release(rows)
+    for _ in range(2):
+        assert study.read().equals(rows)
+    assert len({body.permit for body in given(study)}) == len(given(study)) == 2
+
+    monkeypatch.setattr(fetching, "RANGES_AT_ONCE", 1)
+    after_ranges(monkeypatch, 2, lambda: study.north.comity("share", "released", "--stop"))
+    assert refusal(study.read).codes == ["asset_not_shared"]
+
+
+def test_a_changed_file_is_not_parsed(here):
+    study = shared_study(here)
+    study.release(1)
+    study.release(2)
+    first, second = sorted(path for path in (study.north.home / "shared").rglob("*") if path.is_file())
+    second.write_bytes(first.read_bytes())
+    assert refusal(study.read).codes == ["content_changed"]
+    second.write_bytes(bytes(100_000))
+    assert "sends 100,000 bytes" in str(refusal(study.read))
+
+
+def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
+    study = shared_study(here)
+    versions = [study.release(number) for number in range(1, 5)]
+    assert study.kept() == ["3", "4"]
+    study.north.comity("invalidate", versions[3], "--check", "wrong")
+    eventually(lambda: study.kept() == ["3"])
+    eventually(lambda: study.institute.bridge.partner_assets()[0].actuation == versions[2])
+    assert study.read().equals(table(3))
+
+
+def test_a_step_asks_again_if_newer_versions_have_replaced_the_permitted_one(here, monkeypatch):
+    study = shared_study(here)
+    study.release(1)
+    listed, calls = share_client.partner_files, []
+
+    def late(*arguments):
+        if not calls:
+            calls.extend(map(study.release, (2, 3)))
+        return listed(*arguments)
+
+    monkeypatch.setattr(share_client, "partner_files", late)
+    assert study.read().equals(table(3))
+    assert study.institute.reader().lineage("pooled")["actuations"][0]["inputs"] == [calls[-1]]
+
+
+def test_a_transfer_outlasts_its_permit(here, monkeypatch):
+    study, rows, clock = shared_study(here), large_table(7), MovedClock(monkeypatch)
+    study.release(rows)
+    after_ranges(monkeypatch, 1, lambda: setattr(clock, "second", 700))
+    assert study.read().equals(rows)
+    assert len({body.permit for body in given(study)}) == 2
+
+
+def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(here, monkeypatch, caplog):
+    study, rows = shared_study(here), large_table(9)
+    study.release(rows)
+    monkeypatch.setattr(fetching, "PROGRESS_EVERY_S", 0.0)
+    after_ranges(monkeypatch, 2, lambda: here.restart(study.north))
+    with caplog.at_level(logging.WARNING, "comity"):
+        assert study.read(wait_max_s=30).equals(rows)
+    assert f"fetching {RELEASED}: 4 of 9 MB" in caplog.text
+
+
+def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, monkeypatch):
+    study = shared_study(here)
+    study.release(large_table(9))
+    with monkeypatch.context() as patch:
+        after_ranges(patch, 1, study.north.stop)
+        error = refusal(study.read, wait_max_s=1)
+    assert (error.codes, error.retryable, error.outcome) == (["transfer_broken"], True, "unavailable")
+    assert not (study.institute.home / "data/pooled.parquet").exists()
+
+    here.start(study.north)
+    here.until_all(study.institute, "study")
+    listed = share_client.partner_files
+    monkeypatch.setattr(share_client, "partner_files", lambda *given: (study.north.stop(), listed(*given))[1])
+    error = refusal(study.read, wait_max_s=3)
+    assert (error.codes, error.retryable) == (["writer_offline"], True)
+
+
+@pytest.mark.parametrize("store", ["data", "data/own.duckdb", "saved"])
+def test_a_full_quota_leaves_the_version_before(here, store):
+    study = shared_study(here, shares_bytes_max=3_000_000)
+    saved, options = [], {"store": study.north.home / store}
+    if store == "saved":
+        asset = comity.Asset("released", load=lambda: saved[-1], save=saved.append, write_mode="overwrite")
+        options = {"asset": asset}
+    study.release(1, **options)
+    error = refusal(study.release, large_table(5), **options)
+    assert (error.codes, error.retryable) == (["shares_full"], False)
+    assert "shares_bytes_max" in str(error)
+    assert (study.kept(), len(saved) <= 1) == (["1"], True)
+    assert study.read().equals(table(1))
+    study.release(large_table(2.5), **options)
+    assert study.read().equals(large_table(2.5))
+
+
+def test_each_store_gives_the_permitted_table(here):
+    study = shared_study(
+        here,
+        rules=on("released", '@mode("restrict") @reason("low") @obliges("min_count(column=days, least=3)")'),
+    )
+    own = study.north.home
+    for store in (comity.Files(own / "data/csv", format="csv"), own / "data/own.duckdb"):
+        study.release(5, store=store)
+        assert study.read().to_dict("list") == {"name": [MARKER, "Cy"], "days": [5, 8]}
+
+
+def test_a_large_table_of_duckdb_travels(here):
+    study, rows = shared_study(here), large_table(70)
+    study.release(rows, store=study.north.home / "data/own.duckdb")
+    assert study.read().equals(rows)
+
+
+def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
+    study, saved = shared_study(here), []
+    asset = comity.Asset("released", load=lambda: pd.concat(saved, ignore_index=True), save=saved.append)
+    study.release(1, asset)
+    assert study.read().equals(table(1))
+    study.release(2, asset)
+    assert "add an asset that reads it and returns the table" in caplog.text
+    assert study.kept() == ["1"]
+    assert refusal(study.read).codes == ["shared_file_missing"]
+
+
+def test_many_partitions_come_in_few_requests(here, monkeypatch):
+    study, keys = shared_study(here), [f"p{number:02}" for number in range(40)]
+    outputs = [comity.Asset("released", partition=key) for key in keys]
+    with comity.step(outputs=outputs, **study.of(study.north)) as step:
+        for number, key in enumerate(keys):
+            step.write("released", table(number), partition=key)
+    ask, requests = Service.ask_for_files, []
+    monkeypatch.setattr(Service, "ask_for_files", lambda *given: (requests.append(1), ask(*given))[1])
+    with study.reading(*(comity.Asset(RELEASED, partition=key) for key in reversed(keys))) as step:
+        assert list(step.read(RELEASED).days[::3]) == list(reversed(range(40)))
+        step.write("pooled", table())
+    assert len(requests) <= 2
+    assert len(study.institute.bridge.partner_assets()) == 40
+
+
+def test_a_preview_is_not_shared(here):
+    study = shared_study(here)
+    study.release(1)
+    study.north.comity("preview", "start", "pr-1", "--class", "data-steward")
+    study.release(2, credential="preview/pr-1")
+    assert study.kept() == ["1"]
+    assert study.read().equals(table(1))
+
+
+def test_a_release_and_its_approval_decide(here, caplog):
+    release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+    study = shared_study(here, CLEAR + release)
+    assert "needs the approval of an officer" in study.north.says("share")
+    study.release()
+    assert "needs the approval of an officer" in caplog.text
+    assert "needs the approval of an officer" in study.north.says("why", "released")
+    error = refusal(study.read)
+    assert (error.codes, given(study)) == (["fetch_refused"], [])
+    study.officer()("approve", "released", "--to", INSTITUTE, "--yes")
+    assert "Missing" not in study.north.says("share")
+    assert study.read().equals(table())
+
+
+@pytest.mark.parametrize("text", [CLEAR, SEALED], ids=["clear", "sealed"])
+def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
+    study = shared_study(here, text + EACH_VERSION)
+    backup(study.north)
+    officer = study.officer()
+
+    def readable():
+        return [row.generation for row in study.institute.bridge.partner_assets()]
+
+    study.release(1)
+    assert (readable(), given(study)) == ([], [])
+    officer("approve", "released", "--yes")
+    eventually(lambda: readable() == [1])
+    for number in (2, 3, 4):
+        study.release(number)
+    assert study.read().equals(table(1))
+    assert study.kept() == ["1", "2", "3", "4"]
+    officer("approve", "released", "--yes")
+    eventually(lambda: readable() == [4])
+    assert study.read().equals(table(4))
+    eventually(lambda: study.kept() == ["3", "4"])
+
+
+def test_a_sealed_version_stays_sealed_in_the_node(here):
+    study = shared_study(here)
+    study.release(1)
+    backup(study.north)
+    here.change("study", [study.north, study.institute], SEALED)
+    eventually(lambda: study.kept() == [])
+    assert refusal(study.read).codes == ["fetch_refused"]
+    study.release(2)
+    assert study.kept() == ["2"]
+    assert [data[:13] for data in files(study.north.home / "shared").values()] == [b"comity sealed"]
+    assert study.read().equals(table(2))
+
+
+def test_a_withdrawal_deletes_the_files(here):
+    obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
+    study = shared_study(here, rules=on("released", f'@mode("restrict") @reason("no") {obliges}'))
+
+    def withdraw(*names):
+        make(
+            comity.Asset("drafts/no", subject="name"), pd.DataFrame({"name": names}), **study.of(study.north)
+        )
+
+    withdraw("Bo")
+    study.release()
+    assert list(study.read().name) == [MARKER, "Cy"]
+    withdraw("Bo", MARKER)
+    eventually(lambda: study.kept() == [])
+    refusal(study.read, wait_max_s=0)
+    assert study.north.bridge.out_of_date("exchange") == []
+    study.release()
+    assert list(study.read().name) == ["Cy"]
+
+
+def test_a_restored_share_waits_for_the_confirmation(here):
+    study = shared_study(here)
+    study.release(1)
+    restore(here, study.north, backup(study.north))
+    assert study.kept() == []
+    here.until_all(study.north, "study")
+    assert "restore --confirm" in study.north.says("share")
+    study.north.comity(
+        "credential",
+        "issue",
+        "--kind",
+        "automation",
+        "--node-key",
+        "--subject",
+        "automation/dagster",
+        "--class",
+        "data-steward",
+    )
+    study.release(2)
+    error = refusal(study.read)
+    assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
+    study.north.comity("node", "restore", "--confirm")
+    assert study.read().equals(table(2))
+
+
+def test_each_coalition_has_its_own_share_and_a_stop_holds_in_all(here):
+    study, south = shared_study(here), here.member(SOUTH)
+    here.found("home", [study.north], CLEAR)
+    here.found("region", [study.north, south], CLEAR)
+    assert "--coalition" in study.north.says("share", "released", status=2)
+    study.release(1)
+    assert refusal(study.read, south).codes == ["asset_not_shared"]
+    study.north.comity("share", "released", "--to", SOUTH)
+    assert [share["coalition"] for share in study.north.comity("share")] == ["study", "region"]
+    assert study.read(south).equals(study.read())
+    study.north.comity("share", "released", "--stop", "--to", INSTITUTE)
+    assert study.read(south).equals(table(1))
+    study.north.comity("share", "released", "--to", INSTITUTE)
+    assert len(study.north.comity("share", "released", "--stop")) == 2
+    assert study.kept() == []
+
+
+def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
+    study, rows = shared_study(here, workers_listen=f"127.0.0.1:{free_ports(1)[0]}"), large_table(5)
+    configure(study.institute, workers_listen=f"127.0.0.1:{free_ports(1)[0]}")
+    here.restart(study.institute)
+    here.until_all(study.institute, "study")
+
+    def become(member, name, asset):
+        for variable, value in member.comity("worker", "issue", name, "--asset", asset)["variables"].items():
+            monkeypatch.setenv(variable, value)
+
+    monkeypatch.delenv("COMITY_HOME", raising=False)
+    become(study.north, "writer", "released")
+    version = study.release(rows, home=None)
+    become(study.institute, "reader", "pooled")
+    assert study.read(home=None).equals(rows)
+
+    intent = study.institute.step("other", RELEASED).intent
+    with study.reading(home=None) as step, pytest.raises(NodeError, match="not among the assets"):
+        share_client.fetch(step._course.client, FetchForm(intent, [version]))
+
+
+def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):
+    study = shared_study(here, 'closed = ["outgoing"]\n' + policy({"*/**": "internal"}), shares=False)
+    study.release(asset="stays")
+    assert "policy review --coalition study" in study.north.says("share", "stays")
+    assert "seems to leave" in str(refusal(study.release, asset="stays"))
+    assert study.kept() == []

@@ -1,0 +1,160 @@
+"""Shared assets in Dagster: any IO manager at the writer, and none at the reader."""
+
+from __future__ import annotations
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+from dagster_polars import PolarsParquetIOManager
+
+from comity.dagster_bridge import (
+    GovernedDuckDBIOManager,
+    GovernedFilesIOManager,
+    govern,
+    partner_assets,
+    partner_sensor,
+)
+from dagster_runs import failure, materialize, materialized
+from sealed_study import MARKER, RELEASED, table
+from shared_study import shared_study
+from studies import NORTH, policy
+
+pytestmark = pytest.mark.slow_file
+
+CLOSED = 'closed = ["outgoing"]\n' + policy({"*/released": 'outgoing\nkeep = ["days"]', "*/**": "open"})
+DAYS = dg.StaticPartitionsDefinition(["1", "0", "8"])
+
+
+def run(member, *assets, **options):
+    return materialize(member, *assets, wait_max_s=5.0, **options)
+
+
+def read(study, kind=pd.DataFrame, partners=None, metadata=None, resources=None):
+    """The clinic's table as an asset of the institute gets it; the failure if it gets none."""
+    got = []
+
+    def pooled(clinic):
+        got.append(clinic)
+        return table()
+
+    pooled.__annotations__ = {"clinic": kind}
+    asset = dg.asset(ins={"clinic": dg.AssetIn([NORTH, "released"], metadata=metadata)})(pooled)
+    partners = partner_assets(study.institute.home) if partners is None else partners
+    definitions = dg.Definitions(assets=[*partners, asset], resources=resources)
+    governed = govern(definitions, home=study.institute.home, wait_max_s=5.0, code_root=study.institute.home)
+    result = governed.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+    return got[0] if result.success else failure(result, "pooled")
+
+
+@pytest.mark.quick
+def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
+    study = shared_study(here, CLOSED)
+    managers = [
+        dg.FilesystemIOManager(base_dir=str(tmp_path / "pickles")),
+        DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb")),
+        GovernedFilesIOManager(base=str(tmp_path / "files")),
+        GovernedDuckDBIOManager(database=str(tmp_path / "governed.duckdb")),
+    ]
+    for number, manager in enumerate(managers):
+        released = dg.asset(name="released")(lambda: table(number))  # noqa: B023
+        assert run(study.north, released, resources={"io_manager": manager}).success
+        assert read(study).to_dict("list") == {"days": [number, 0, 8]}
+    assert read(study, pa.Table).column_names == ["days"]
+    (spec,) = partner_assets(study.institute.home)
+    assert [column.name for column in spec.metadata["dagster/column_schema"].columns] == ["days"]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        lambda: table().set_index("name"),
+        lambda: pl.from_pandas(table()),
+        lambda: pl.from_pandas(table()).lazy(),
+        lambda: pa.Table.from_pandas(table()),
+    ],
+    ids=["index", "polars", "lazy", "arrow"],
+)
+def test_each_kind_of_table_travels(here, value, tmp_path):
+    study, is_polars = shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
+    manager = (PolarsParquetIOManager if is_polars else dg.FilesystemIOManager)(base_dir=str(tmp_path))
+    released = dg.asset(name="released", dagster_type=dg.PythonObjectDagsterType(type(value())))(value)
+    result = run(study.north, released, resources={"io_manager": manager})
+    assert "comity/not_copied" not in materialized(result)["released"]
+    assert read(study).to_dict("list") == table().to_dict("list")
+
+
+def test_columns_that_a_database_keeps_empty_do_not_travel(here, tmp_path):
+    study = shared_study(here)
+    resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    assert run(study.north, dg.asset(name="released")(lambda: table(1)), resources=resources).success
+    here.change("study", [study.north, study.institute], CLOSED)
+    assert run(study.north, dg.asset(name="released")(lambda: table(2)), resources=resources).success
+    with duckdb.connect(tmp_path / "own.duckdb") as connection:
+        assert MARKER not in str(connection.sql("FROM public.released").fetchall())
+    assert read(study).to_dict("list") == {"days": [2, 0, 8]}
+
+
+def test_a_value_that_is_no_table_is_made_and_the_log_says_what_to_do(here):
+    study = shared_study(here)
+    result = run(study.north, dg.asset(name="released")(lambda: {"model": 1}))
+    (cause,) = materialized(result)["released"]["comity/not_copied"]
+    assert cause["code"] == "shared_file_missing"
+    assert read(study)[1]["comity/causes"][0]["code"] == "shared_file_missing"
+
+
+def test_one_table_for_several_partitions_is_split_and_the_sensor_sees_each(here, tmp_path):
+    study = shared_study(here)
+    rows = table().astype({"days": str})
+
+    @dg.asset(
+        partitions_def=DAYS,
+        metadata={"partition_expr": "days"},
+    )
+    def released() -> pd.DataFrame:
+        return rows
+
+    tags = {"dagster/asset_partition_range_start": "1", "dagster/asset_partition_range_end": "8"}
+    resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    assert run(study.north, released, resources=resources, tags=tags).success
+    assert read(study).sort_values("days").name.tolist() == ["Bo", MARKER, "Cy"]
+    assert read(study, dict[str, pd.DataFrame], metadata={"columns": ["name"]})["8"].to_dict("list") == {
+        "name": ["Cy"]
+    }
+
+    job = dg.define_asset_job("all")
+    sensor = partner_sensor("new", watch=[RELEASED], job=job, home=study.institute.home)
+    assert [request.partition_key for request in sensor(dg.build_sensor_context()).run_requests] == [
+        "0",
+        "1",
+        "8",
+    ]
+
+
+def test_an_exchange_comes_first_and_a_share_fills_its_gaps(here, tmp_path):
+    study, exchange = shared_study(here), str(tmp_path / "exchange")
+    reading = {"io_manager": GovernedFilesIOManager(base=str(tmp_path / "institute"), exchange=exchange)}
+    for number, publish in enumerate(([], ["released"])):
+        manager = GovernedFilesIOManager(base=str(tmp_path / "north"), exchange=exchange, publish=publish)
+        released = dg.asset(name="released")(lambda: table(number))  # noqa: B023
+        assert run(study.north, released, resources={"io_manager": manager}).success
+        partners = partner_assets(study.institute.home, exchange=exchange)
+        assert read(study, partners=partners, resources=reading).equals(table(number))
+    assert len(study.north.records("study", "share_release")) == 1
+
+
+def test_definitions_load_after_a_stop_and_while_either_node_is_down(here, tmp_path):
+    study = shared_study(here)
+    study.release()
+    own = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    assert read(study, resources=own).equals(table())
+    by_hand = [dg.AssetSpec([NORTH, "released"], metadata={"comity/asset": RELEASED})]
+    assert read(study, partners=by_hand).equals(table())
+    study.north.comity("share", "released", "--stop")
+    assert "does not share" in read(study, resources=own)[0]
+    for member in (study.north, study.institute):
+        member.stop()
+        assert [spec.metadata["comity/shared"] for spec in partner_assets(study.institute.home)] == [True]
