@@ -23,6 +23,14 @@ ENVELOPE_BYTES_MAX: Final = 17
 """Array head, version, kind, an integer of nine bytes, and the five bytes before a long byte string."""
 
 _FIELDS: Final = 4
+_LONG_BYTES_MIN: Final = 65_536
+"""MessagePack writes a byte string of this length or more as `_LONG_MARK`, a length of four bytes, and the bytes.
+Such a payload bypasses the encoder and the decoder, which would copy it several times."""
+_LONG_MARK: Final = b"\xc6"
+_EMPTY: Final = pack(b"")
+_ID_AT: Final = 3
+_ID_BYTES: Final = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+"""The length of a request id by its first byte. Smaller ids take one byte."""
 
 
 class FrameKind(IntEnum):
@@ -58,8 +66,16 @@ def encode_frame(frame: Frame) -> bytes:
         raise LocalProtocolError(
             f"a payload of {len(frame.payload)} bytes; at most {FRAME_BYTES_MAX} are allowed"
         )
+    if len(frame.payload) >= _LONG_BYTES_MIN:
+        head = pack([FRAME_VERSION, int(frame.kind), frame.request_id, b""]).removesuffix(_EMPTY)
+        head += _long_prefix(len(frame.payload))
+        return (len(head) + len(frame.payload)).to_bytes(LENGTH_BYTES, "big") + head + frame.payload
     body = pack([FRAME_VERSION, int(frame.kind), frame.request_id, frame.payload])
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
+
+
+def _long_prefix(payload_bytes: int) -> bytes:
+    return _LONG_MARK + payload_bytes.to_bytes(LENGTH_BYTES, "big")
 
 
 class FrameReader:
@@ -86,33 +102,46 @@ class FrameReader:
             raise DecodeError("the stream was already broken")
         frames: list[Frame] = []
         start = 0
+        view = memoryview(data)
         try:
             if self._rest:
                 self._rest += data
-                # Most reads end at the end of a frame. Only a frame in pieces is copied here, once it is complete.
+                # Most reads end at the end of a frame. Only a frame in pieces is collected here.
                 arrived = len(self._rest) - LENGTH_BYTES
                 if arrived < 0 or arrived < self._length(self._rest, 0):
                     return []
-                data = bytes(self._rest)
-                self._rest.clear()
-            while len(data) - start >= LENGTH_BYTES:
+                view, self._rest = memoryview(self._rest), bytearray()
+            while len(view) - start >= LENGTH_BYTES:
                 body = start + LENGTH_BYTES
-                end = body + self._length(data, start)
-                if len(data) < end:
+                end = body + self._length(view, start)
+                if len(view) < end:
                     break
-                frames.append(self._decode(data[body:end]))
+                frames.append(self._decode_long(view[body:end]) or self._decode(bytes(view[body:end])))
                 start = end
         except DecodeError:
             self._broken = True
             raise
-        self._rest += data[start:]
+        self._rest += view[start:]
         return frames
 
-    def _length(self, data: bytes | bytearray, start: int) -> int:
+    def _length(self, data: memoryview | bytearray, start: int) -> int:
         length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
         if length > self._body_max:
             raise DecodeError(f"a frame of {length} bytes; at most {self._body_max} are allowed")
         return length
+
+    def _decode_long(self, body: memoryview) -> Frame | None:
+        """The frame, with one copy of its payload. None unless the body ends with a long payload within the bound."""
+        if len(body) < _LONG_BYTES_MIN:
+            return None
+        head = _ID_AT + _ID_BYTES.get(body[_ID_AT], 1)
+        payload = body[head + len(_LONG_MARK) + LENGTH_BYTES :]
+        if not _LONG_BYTES_MIN <= len(payload) <= self._payload_max:
+            return None
+        if bytes(body[head : -len(payload)]) != _long_prefix(len(payload)):
+            return None
+        empty = self._decode(bytes(body[:head]) + _EMPTY)
+        return Frame(empty.kind, empty.request_id, bytes(payload))
 
     def _decode(self, body: bytes) -> Frame:
         value = decode_value(body, self._body_max)

@@ -16,10 +16,9 @@ from typing import Final
 import trio
 from libp2p.abc import INetConn, INetStream
 from libp2p.custom_types import TProtocol
-from libp2p.stream_muxer.yamux.yamux import DEFAULT_WINDOW_SIZE
 
 from comity.gossip.libp2p_coalitions import ACCEPTED, first_bytes
-from comity.gossip.libp2p_host import SILENCE_S, UNREAD_BYTES_MAX, WINDOW_BYTES, MuxedByteStream, is_relayed
+from comity.gossip.libp2p_host import SILENCE_S, UNREAD_BYTES_MAX, WINDOW_BYTES, MuxedByteStream
 from comity.gossip.libp2p_relay import PIECE_BYTES, UnknownProtocolError, open_stream
 from comity.gossip.streams import RequestStream
 from comity.gossip.transport import FILE_REQUESTS_MAX, Bounds, PeerName, Reason, RequestError
@@ -33,8 +32,13 @@ QUEUE_S: Final = 0.5
 """The window is the data that has arrived in this time. So a vote waits about as long on a slow link."""
 WINDOW_BYTES_MIN: Final = 131_072
 """The narrowest window: two pieces, so that one can travel while the other is confirmed."""
-POLL_S: Final = 0.005
-"""The pause of a writer whose window is used up. yamux has no event for a wider window."""
+ARRIVALS_MAX: Final = 1_024
+"""Reads that are remembered for that time. A few dozen full reads already make the widest window."""
+FAR_S: Final = 0.02
+"""From this round trip on, the window may grow twice as wide. On a shorter link, that would only delay votes."""
+POLL_S: Final = 0.002
+POLL_S_MAX: Final = 0.05
+"""yamux has no event for a wider window. A writer pauses for an eighth of the time it has waited, between these two."""
 PROLONG_S: Final = 0.05
 """Arriving data moves the deadlines of the waiting requests at most so often."""
 
@@ -49,36 +53,37 @@ class PacedStream(MuxedByteStream):
     def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
         super().__init__(stream)
         self._on_data = on_data
-        # Data beyond the window of a circuit would only wait in front of votes.
-        self._widest = WINDOW_BYTES if is_relayed(stream.muxed_conn) else UNREAD_BYTES_MAX
-        self._granted = DEFAULT_WINDOW_SIZE
-        self._arrivals: deque[tuple[float, int]] = deque(maxlen=self._widest // 1_024)
+        self._widest = WINDOW_BYTES
+        self._arrivals: deque[tuple[float, int]] = deque(maxlen=ARRIVALS_MAX)
         self._total = 0
+
+    async def exchange(self, data: bytes, count: int) -> bytes:
+        """Begin the stream: write, and read a reply of `count` bytes. The round trip decides on the widest window."""
+        began = trio.current_time()
+        await self.write(data)
+        reply = await first_bytes(self, count)
+        if trio.current_time() - began >= FAR_S:
+            self._widest = UNREAD_BYTES_MAX
+        return reply
 
     async def _renew_window(self, count: int) -> None:
         self._on_data()
         now = trio.current_time()
         self._arrivals.append((now, self._total))
         self._total += count
-        self._granted -= count
         while self._arrivals[0][0] < now - QUEUE_S:
             self._arrivals.popleft()
         window = min(self._widest, max(WINDOW_BYTES_MIN, self._total - self._arrivals[0][1]))
-        credit = window - self._granted
+        unread = len(self._muxed.conn.stream_buffers.get(self._muxed.stream_id, b""))
+        credit = window - self._muxed.recv_window - unread
         if credit >= window // 4:
-            self._granted = window
             with trio.move_on_after(SILENCE_S, shield=True):
                 await self._credit(credit)
 
     async def write(self, data: bytes) -> None:
         start = 0
         while start < len(data):
-            # yamux itself would give up after five seconds without a window.
-            while self._muxed.send_window <= 0:
-                if self._muxed.closed:
-                    raise TransportError("the stream is closed")
-                await trio.sleep(POLL_S)
-            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._wait_for_window()
             if start:
                 self._on_data()
             piece = data[start : start + min(PIECE_BYTES, self._muxed.send_window)]
@@ -88,6 +93,15 @@ class PacedStream(MuxedByteStream):
             if stalled.cancelled_caught:
                 raise TransportError("the connection takes no data")
             start += len(piece)
+
+    async def _wait_for_window(self) -> None:
+        """yamux itself would give up after five seconds."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        began = trio.current_time()
+        while self._muxed.send_window <= 0:
+            if self._muxed.closed:
+                raise TransportError("the stream is closed")
+            await trio.sleep(min(POLL_S_MAX, max(POLL_S, (trio.current_time() - began) / 8)))
 
 
 @dataclass
@@ -181,8 +195,7 @@ class FileRequests:
                 await pipe.abandon()
 
     async def _name_coalition(self, pipe: PacedStream, relay: PeerName) -> None:
-        await pipe.write(self._coalition)
-        reply = await first_bytes(pipe, len(ACCEPTED))
+        reply = await pipe.exchange(self._coalition, len(ACCEPTED))
         if reply == UNWILLING:
             raise RequestError(Reason.RELAY_UNWILLING, self._peer, "said by the peer", relay=relay)
         if reply != ACCEPTED:

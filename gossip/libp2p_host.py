@@ -246,6 +246,12 @@ class BoundedYamux(Yamux):
         """A round trip so short that libp2p never widens a window."""
         return 1e-9
 
+    async def open_stream(self) -> YamuxStream:
+        stream = await super().open_stream()
+        # Without an earlier time, libp2p doubles the window at the first read, whatever the round trip is.
+        stream.epoch_start = self.rtt()
+        return stream
+
     async def _read_data_body(self, length: int) -> bytes:
         if max([length, *map(len, self.stream_buffers.values())]) > UNREAD_BYTES_MAX:
             await self._cleanup_on_error()

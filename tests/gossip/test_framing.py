@@ -119,6 +119,36 @@ def test_the_largest_payload_fits_and_no_larger_is_written() -> None:
         encode_frame(Frame(FrameKind.REQUEST, INT_MAX + 1, b""))
 
 
+@pytest.mark.parametrize("request_id", [0, 127, 128, 256, 65_536, 0xC6_0001_0000, INT_MAX])
+@pytest.mark.parametrize("size", [65_535, 65_536, 200_000])
+def test_long_payloads_have_the_bytes_of_the_encoder(request_id: int, size: int) -> None:
+    frame = Frame(FrameKind.RESPONSE, request_id, b"\xc6" * size)
+    stream = framed([1, 2, request_id, frame.payload])
+    assert encode_frame(frame) == stream
+    reader = FrameReader()
+    assert reader.feed(stream[:9]) + reader.feed(stream[9:] + stream + stream[:5]) == [frame, frame]
+    assert reader.feed(stream[5:]) == [frame]
+    with pytest.raises(DecodeError):
+        FrameReader(size - 1).feed(stream)
+
+
+@pytest.mark.parametrize(
+    ("head", "size"),
+    [
+        ("94020100c600010000", 65_536),
+        ("940101cc00c600010000", 65_536),
+        ("95010100c600010000", 65_536),
+        ("94010100db00010000", 65_536),
+        ("94010100c600010000", 65_537),
+        ("94010100c60000ffff", 65_535),
+    ],
+)
+def test_a_long_frame_that_is_not_canonical_is_refused(head: str, size: int) -> None:
+    body = bytes.fromhex(head) + bytes(size)
+    with pytest.raises(DecodeError):
+        FrameReader().feed(len(body).to_bytes(4, "big") + body)
+
+
 def test_a_frame_is_these_bytes() -> None:
     """The format, by hand: what another implementation has to write."""
     assert encode_frame(Frame(FrameKind.REQUEST, 300, b"ask")) == bytes.fromhex(

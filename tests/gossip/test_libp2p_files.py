@@ -94,7 +94,7 @@ class Link:
 
     def __init__(self, rate: float) -> None:
         self.rate = rate
-        self.queued = self.passed = 0
+        self.queued = self.most_queued = self.passed = 0
 
     async def between(self, nursery: trio.Nursery, handler: Handler) -> tuple[Site, Site]:
         async def connect(host: str, port: int) -> trio.SocketStream:
@@ -122,6 +122,7 @@ class Link:
         with suppress(trio.BrokenResourceError):
             async for data in source:
                 self.queued += len(data)
+                self.most_queued = max(self.most_queued, self.queued)
                 await sending.send(data)
 
     async def _give(self, receiving: trio.MemoryReceiveChannel[bytes], sink: trio.SocketStream) -> None:
@@ -194,12 +195,12 @@ async def test_a_slow_link_works_in_both_directions_and_a_cut_link_times_out(nur
 
 
 async def test_little_data_waits_in_front_of_votes_on_a_slow_link(nursery: trio.Nursery) -> None:
-    link = Link(rate=2 * WINDOW_BYTES_MIN)
+    link = Link(rate=1.5 * WINDOW_BYTES_MIN)
     north, south = await link.between(nursery, part)
     async with trio.open_nursery() as transfer:
         transfer.start_soon(fetch, north, south)
         await until(lambda: link.passed > 4 * WINDOW_BYTES_MIN)
-        assert link.queued < 3 * WINDOW_BYTES_MIN
+        assert link.most_queued < 2.5 * WINDOW_BYTES_MIN
         assert await north.ask(south, b"vote") == b"vote"
         transfer.cancel_scope.cancel()
 
