@@ -71,7 +71,13 @@ def value_to_store(
         lake.require_none_flagged(value)
     value, handed_over = narrowed(value, permitted, under_permit, lambda _: None, had_data=had_data)
     lakes[0].require_partitions(value)
-    return lakes[0].fitted(value, handed_over.restricted), handed_over
+    value = lakes[0].fitted(value, handed_over.restricted)
+    if handed_over.is_counted:
+        return value, handed_over
+    from comity.steps.tables.seen_tables import with_count
+
+    value, count = with_count(value)
+    return value, replace(handed_over, count=count)
 
 
 def stored_content(

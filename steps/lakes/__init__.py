@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import sys
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -22,6 +23,10 @@ _LIBRARIES: Final = ("deltalake", "pyiceberg")
 def has_library() -> bool:
     """Whether this program has imported the library of a lake format."""
     return any(name in sys.modules for name in _LIBRARIES)
+
+
+def can_import_library() -> bool:
+    return any(map(find_spec, _LIBRARIES))
 
 
 def lake_in(value: Any, where: Where, *, as_loaded: bool = False) -> Lake | None:

@@ -272,7 +272,7 @@ class LakeOutput:
 
     def _require_new_rows(self, lake: Lake, given: ValueSummary, content: MeasuredVersion) -> None:
         """If the step has given rows, this partition or one that shares its value must have taken some."""
-        if not given.rows:
+        if given.is_counted and not given.rows:
             return
         # Without a look before the write, only the last record shows that nothing has changed.
         is_unchanged = self._mode is None and self._compare_with_record(content).admitted
@@ -280,14 +280,27 @@ class LakeOutput:
             return
         if any(other._has_taken_rows(other._opened()) for other in self._together):  # noqa: SLF001
             return
+        rows = given.rows or self._late_count(lake, given)
+        if not rows:
+            return
         missing = f"Comity finds none of them in {lake.name}"
         if lake.selected and not self._has_branched(lake):
-            raise _outside_error(lake.where, given.rows, missing)
+            raise _outside_error(lake.where, rows, missing)
         problem = (
-            f"rows that the step has written: {given.rows}. {missing}, which has no new file. Write to that table's"
+            f"rows that the step has written: {rows}. {missing}, which has no new file. Write to that table's"
             " main branch, or publish the branch before the write returns. If the write merges, declare its keys"
         )
         raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
+
+    def _late_count(self, lake: Lake, given: ValueSummary) -> int:
+        """The rows of a lazy value. Counting may run its query again, so it comes last."""
+        if given.count is None:
+            problem = (
+                f"{lake.name} has no new file, and Comity cannot count the rows that the step has written. Return a"
+                " table of pandas, polars or Arrow"
+            )
+            raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
+        return given.count()
 
     def _has_taken_rows(self, lake: Lake | None) -> bool:
         if lake is None or not lake.files:
@@ -380,15 +393,7 @@ class LakeOutput:
         return False
 
     def _compare_with_record(self, measurement: MeasuredVersion) -> ReadAnswer:
-        """The node's comparison of a content with the newest record."""
-        permitted, realm = self._held.permitted, self._course.answer.apart
-        form = ReadForm(
-            "", permitted.asset, measurement.digest, measurement.size, permitted.partition, realm=realm
-        )
-        try:
-            return self._course.client.read(form)
-        except NodeError as exc:
-            raise unanswered(WriteRefused, f"the record of {permitted.asset} cannot be read", exc) from exc
+        return compare_with_record(self._course, self._held.permitted, measurement)
 
     def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
         """Refuse pseudonyms under another key than the previous record names.
@@ -450,6 +455,16 @@ class LakeOutput:
             )
             result = replace(result_in(merged, "older"), what="the merged table")
             require_within(result, permitted)
+
+
+def compare_with_record(course: Course, permitted: PermittedOutput, content: MeasuredVersion) -> ReadAnswer:
+    """The node's comparison of a content with the newest record of an output."""
+    realm = course.answer.apart
+    form = ReadForm("", permitted.asset, content.digest, content.size, permitted.partition, realm=realm)
+    try:
+        return course.client.read(form)
+    except NodeError as exc:
+        raise unanswered(WriteRefused, f"the record of {permitted.asset} cannot be read", exc) from exc
 
 
 def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:

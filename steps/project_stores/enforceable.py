@@ -7,7 +7,7 @@ a look, too, if a class would end by them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import NoneType
@@ -48,6 +48,7 @@ class ValueSummary:
         distinct: by column of an obligation, the number of its values. A store may merge rows that have one key.
         is_counted: whether the value is a table, and `rows` is the number of its rows.
         hashes: False if a frame of Spark is to go without a digest.
+        count: counts the rows of a value that is not counted yet, after its write. None if nothing can count them.
     """
 
     restricted: RestrictedTable | None = None
@@ -57,6 +58,7 @@ class ValueSummary:
     distinct: Mapping[str, int] = field(default_factory=dict[str, int])
     is_counted: bool = False
     hashes: bool = True
+    count: Callable[[], int] | None = None
 
     def older_columns(self, stored: Sequence[str], rows: int) -> Sequence[str]:
         """The columns of a stored table with so many rows that show values which this value has not brought."""

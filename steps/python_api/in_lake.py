@@ -6,15 +6,15 @@ from collections.abc import Callable
 from typing import Final
 
 from comity.steps.course.course import Course
-from comity.steps.lakes import has_library, lake_in
+from comity.steps.lakes import can_import_library, has_library, lake_in
 from comity.steps.lakes.delta import delta_library
 from comity.steps.lakes.port import Lake
-from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
+from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, compare_with_record, readable
 from comity.steps.project_stores.enforceable import OutputUnderPermit
 from comity.steps.project_stores.kept_content import loaded_content
 from comity.steps.python_api.assets import Asset
-from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
-from comity.steps.tables.formats import unwritable
+from comity.steps.storage.port import LAKE_TABLE, UNBOUND, MeasuredVersion
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 _NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
 _REBUILD: Final = (
@@ -56,10 +56,27 @@ def lake_content(
     return content, rows
 
 
+def may_be_lake(course: Course, asset: Asset) -> bool:
+    """Whether `load` is called before the work. That may be costly, so other stores are spared it if possible."""
+    if has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append":
+        return True
+    if not can_import_library():
+        return False
+    # `load` itself may import the library.
+    recorded = compare_with_record(course, course.permitted(asset.name, asset.partition), UNBOUND).media_type
+    return not recorded or recorded.startswith(LAKE_TABLE)
+
+
+def unseen_error(lake: Lake, asset: str) -> UnwritableError:
+    problem = (
+        f"Comity has not seen {lake.name} before the write, so it cannot tell which files are new. To let it look,"
+        " import deltalake or pyiceberg before the step"
+    )
+    return unwritable("output_not_bound", problem, asset=asset)
+
+
 def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
     """An output whose table has passed the check before the work; None if `load` shows no lake table."""
-    if not (has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append"):
-        return None
     lake = None
     try:
         loaded = load()

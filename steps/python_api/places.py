@@ -28,7 +28,7 @@ from comity.steps.project_stores.spark_frames import as_applied
 from comity.steps.project_stores.stored_table import placed_content, within_permit
 from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
-from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
+from comity.steps.python_api.in_lake import begun_output, lake_content, may_be_lake, snapshot, unseen_error
 from comity.steps.python_api.place_base import Place, require_table
 from comity.steps.python_api.saved_tables import SavedTable, own_copy
 from comity.steps.storage.declared_columns import DeclaredColumns
@@ -171,6 +171,7 @@ class WithCaller(Unstaged):
         self._load = load
         self._lake: LakeOutput | None = None
         self._begun_under = ""
+        self._has_looked = False
 
     def table_of(self, value: object) -> object:
         return value if is_batch_frame(value) else super().table_of(value)
@@ -207,7 +208,8 @@ class WithCaller(Unstaged):
         return KeptInput(self.name, content, partners=self.is_partners)
 
     def begin(self, course: Course) -> None:
-        self._lake = begun_output(course, self.asset, self._load)
+        self._has_looked = may_be_lake(course, self.asset)
+        self._lake = begun_output(course, self.asset, self._load) if self._has_looked else None
         self._begun_under = course.answer.intent
 
     def _content_of(self, loaded: object) -> tuple[MeasuredVersion, object]:
@@ -236,6 +238,8 @@ class WithCaller(Unstaged):
                 raise unwritable("output_not_bound", "`load` returns no table", asset=held.permitted.asset)
             return as_applied(within_permit(content, seen, held, summary))
         if (lake := snapshot(self.asset, loaded)) is not None:
+            if not self._has_looked:
+                raise unseen_error(lake, held.permitted.asset)
             output = self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)
             return output.stored(summary, lake)
         _, loaded = self._content_of(loaded)

@@ -131,6 +131,22 @@ def seen_in(value: Any) -> SeenTable | None:
     return SeenTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
 
 
+def with_count(value: Any) -> tuple[Any, Callable[[], int] | None]:
+    """A lazy value for a writer, and a function that counts its rows afterwards; None if the value has no table."""
+    if not is_reader(value):
+        seen = seen_in(value)
+        return value, None if seen is None else seen.rows
+    sizes = list[int]()
+
+    def noted(batch: Any) -> Any:
+        sizes.append(len(batch))
+        return batch
+
+    # A reader gives its rows once, and the writer may leave some of them.
+    reader = pa.RecordBatchReader.from_batches(value.schema, map(noted, value))
+    return reader, cache(lambda: sum(sizes) + sum(map(len, value)))
+
+
 def array_of(column: Any) -> Any:
     """A column of pandas in Arrow; as texts if its cells have no common type."""
     try:

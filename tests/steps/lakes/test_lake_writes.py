@@ -1,5 +1,7 @@
 """A write to Delta or Iceberg is refused beforehand if possible, and gets no record without a new file."""
 
+import subprocess
+import sys
 from datetime import UTC, date, datetime
 from functools import partial
 
@@ -8,7 +10,6 @@ import pytest
 from pyiceberg.transforms import DayTransform, IdentityTransform
 
 import comity
-from comity.steps.python_api import in_lake
 from lake_clinic import Stored, asset_in, read, running_lake_clinic, visits, write
 
 pytestmark = [
@@ -122,13 +123,47 @@ def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
         write(node, stored, visits(3, 4, 5), save=partial(getattr(table, method), branch="audit"), **options)
 
 
-def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in, monkeypatch):
+def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in):
     stored, other = table_in("own/plain"), table_in("own/plain")
     write(node, stored, visits(1))
     assert write(node, stored, visits(1), save=lambda _: None, merge_on=["id"]).rows == 1
-    for has_library in (True, False):
-        # False: `load` itself imports the library.
-        monkeypatch.setattr(in_lake, "has_library", lambda answer=has_library: answer)
-        with pytest.raises(comity.WriteRefused, match="which has no new file"):
-            write(node, stored, visits(2), save=other.write)
+    with pytest.raises(comity.WriteRefused, match="which has no new file"):
+        write(node, stored, visits(2), save=other.write)
     assert write(node, stored, visits(2)).rows == 2
+
+
+LATE_IMPORT = """
+import sys, comity, pyarrow
+home, asset, loaded, saved = sys.argv[1:]
+
+def load():
+    import deltalake
+    return deltalake.DeltaTable(loaded)
+
+def save(table):
+    import deltalake
+    deltalake.write_deltalake(saved, table, mode="append")
+
+with comity.step(outputs=[comity.Asset(asset, load=load, save=save)], home=home, purpose="study") as step:
+    step.write(asset, pyarrow.table({"id": [2]}))
+"""
+
+
+@only(["delta"])
+def test_a_load_that_imports_the_library_is_called_before_the_write(node, table_in, tmp_path):
+    def run(asset, saved):
+        command = [sys.executable, program, node.home, asset, stored.path, saved]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        return ended.stderr if ended.returncode else ""
+
+    stored, program = table_in("own/plain"), tmp_path / "code/program.py"
+    program.parent.mkdir()
+    program.write_text(LATE_IMPORT)
+    stored.write(pa.table({"id": [1]}))
+    assert "which has no new file" in run(stored.asset, tmp_path / "elsewhere")
+    assert run(stored.asset, stored.path) == ""
+    stored.compact()
+    assert "which has no new file" in run(stored.asset, tmp_path / "elsewhere")
+    # The last record of this asset is about another kind of store.
+    node.make(moved := asset_in("own/plain"))
+    assert "import deltalake or pyiceberg before the step" in run(moved, tmp_path / "elsewhere")
