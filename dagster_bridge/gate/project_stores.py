@@ -53,6 +53,7 @@ from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
 from comity.steps.course.output import KeptOutput
+from comity.steps.course.saved_output import noting_append
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.table import Query
@@ -305,7 +306,7 @@ class ProjectStores:
                         tables.publish(step_context, context.asset_key, output.value, (), None, note)
             return
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
-            with as_storing(step_context, output.output_name), as_failures():
+            with as_storing(step_context, output.output_name), as_failures(), noting_append(step):
                 versions = engine_outputs.TableOutput(step, step_context, key, output).write()
                 add_partition_metadata(step_context, key, _report_versions(step, context, versions))
         else:

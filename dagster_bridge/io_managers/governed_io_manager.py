@@ -51,6 +51,7 @@ from comity.protocol.writing.spelling import with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, missing, refusing, unusable
 from comity.steps.course.reading import KeyOf, opened, verified
+from comity.steps.course.saved_output import noting_append
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
@@ -269,7 +270,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 tables,
                 lambda slot: declared_of(context.step_context, context.asset_key, slot.partition),
             )
-            with closing(output):
+            with closing(output), noting_append(judged):
                 written = output.write()
             pickled.forget(context)
         except UnwritableError as exc:

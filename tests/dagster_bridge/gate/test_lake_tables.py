@@ -19,8 +19,10 @@ from dagster_iceberg.io_manager.polars import PolarsIcebergIOManager
 from dagster_polars import PolarsDeltaIOManager
 
 import comity
-from comity.dagster_bridge import adoption, govern
+from comity.dagster_bridge import GovernedFilesIOManager, adoption, govern
 from comity.dagster_bridge.dagster_facts import lake_managers
+from comity.node.client import NodeClient, NodeUnreachableError
+from comity.steps.course.errors import APPENDED
 from dagster_runs import failure, materialized
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits
 from warehouse_clinic import CODE, materialize, step
@@ -52,6 +54,7 @@ IN_KIND = {
     pa.Table: pa.table,
     pl.DataFrame: pl.DataFrame,
     pl.LazyFrame: pl.LazyFrame,
+    pa.RecordBatchReader: pa.Table.to_reader,
 }
 
 
@@ -293,6 +296,53 @@ def test_a_write_that_the_library_ignores_gets_no_record(project):
     here = project("own/plain")
     assert not here.write(visits(1))
     assert "which has no new file" in here.write(visits(2), "ignore")
+
+
+@pytest.mark.parametrize(
+    ("project", "kind"),
+    [("polars-lazy", pl.LazyFrame), ("delta-arrow", pa.RecordBatchReader)],
+    indirect=["project"],
+)
+def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(project, kind):
+    here = project("own/plain")
+    here.kind = kind
+    assert not here.write(visits(1))
+    text = here.write(visits(2, 3), "ignore")
+    assert "rows that the step has written: 2" in text
+    assert "which has no new file" in text
+    assert not here.write(visits(), "append")
+    assert not here.write(visits(4), "append")
+    assert here.stored.column("id") == [1, 4]
+
+
+@by("delta")
+@pytest.mark.parametrize(
+    ("mode", "lost_at", "retries"), [("append", "lake", 0), ("append", "file", 0), ("overwrite", "file", 1)]
+)
+def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, mode, lost_at, retries):
+    here, actuate = project("own/plain"), NodeClient.actuate
+    names = {"lake": here.stored.asset, "file": asset_in("own/plain")}
+    outs = {
+        "lake": dg.AssetOut(key=names["lake"].split("/"), metadata={"mode": mode}),
+        "file": dg.AssetOut(key=names["file"].split("/"), io_manager_key="files"),
+    }
+
+    @dg.multi_asset(outs=outs, retry_policy=dg.RetryPolicy(max_retries=1))
+    def both() -> tuple[pd.DataFrame, pd.DataFrame]:
+        return visits(1).to_pandas(), visits(1).to_pandas()
+
+    def lossy(client, form):
+        if form.asset.endswith(names[lost_at]):
+            raise NodeUnreachableError("the connection was lost")
+        return actuate(client, form)
+
+    monkeypatch.setattr(NodeClient, "actuate", lossy)
+    files = GovernedFilesIOManager(base=str(here.stored.folder / "files"))
+    resources = {"io_manager": here.manager, "files": files}
+    result = materialize(here.node, [both], resources=resources, wait_max_s=0.0)
+    assert sum(event.is_step_restarted for event in result.all_events) == retries
+    assert retries or APPENDED in failure(result, "both")[0]
+    assert here.stored.column("id") == [1]
 
 
 @by("delta")
