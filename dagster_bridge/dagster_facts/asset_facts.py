@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
     from comity.steps.tables.column_checks import Window
 
+_DBT_MATERIALIZATION: Final = "dagster-dbt/materialization_type"
 ASSET_KEY: Final = "comity/asset"
 """You set it as metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
 SHARED: Final = "comity/shared"
@@ -98,6 +99,24 @@ def parents_read(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.Ass
 def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
     """Whether an asset is declared as a view of its parents. Earlier releases of Dagster have no such assets."""
     return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
+
+
+def behind_view(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
+    """The views that an asset consists of, and all assets that these read. Both are empty if it is not a view."""
+    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
+    while pending:
+        if _is_view(whole, view := pending.pop()):
+            views.add(view)
+            pending |= whole.get(view).parent_keys - sources
+            sources |= whole.get(view).parent_keys
+    return views, sources
+
+
+def _is_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    """Whether an asset is a view of dbt. Other virtual assets name their place, so readers can verify them."""
+    kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
+    return bool(getattr(kind, "value", kind) == "view")
 
 
 def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:

@@ -1,4 +1,4 @@
-"""Verifies a Dagster input in its database or in Spark, through its `comity.Table` or its IO manager."""
+"""Verifies an input in its database or in Spark, through its `comity.Table` or IO manager. Checks dbt's views."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in
+from comity.dagster_bridge.dagster_facts.asset_facts import behind_view, belongs_in, name_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, keeps_by_run
 from comity.dagster_bridge.dagster_facts.project_managers import as_spark_frame, of_partition, partitions_in
@@ -19,12 +19,12 @@ from comity.dagster_bridge.dagster_facts.resources import table_behind
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.output_stores import BindsContent
-from comity.node.client import TermForm
+from comity.node.client import NodeError, ReadAnswer, ReadForm, TermForm
 from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import is_whole
 from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, missing, refusing
+from comity.steps.course.errors import ReadRefused, missing, refusing, unanswered
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, loaded_content
@@ -64,6 +64,39 @@ class EngineInput:
 
         if all(map(is_of_rows, self._recorded_media_types(partitions))):
             self._compare(partial(self.tables.opened, self.context, self.key))
+
+    def require_current_view(self, partitions: Iterable[str]) -> None:
+        """Raise `ReadRefused` for a view that may show other rows than its record stands for, if no digest tells."""
+        graph = self.context.job_def.asset_layer.asset_graph
+        views, sources = behind_view(graph, self.key)
+        if not views:
+            return
+        made = sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
+        if made:
+            raise self._view_error(f"this step makes {min(made).to_user_string()} anew")
+        whole = getattr(graph, "source_asset_graph", graph)
+        names = sorted(name_of(whole, view) for view in views)
+        for partition in partitions:
+            answer = self._view_answer(partition, names)
+            is_hashed = answer.bound and (self.name, partition) in self.course.reads
+            if is_hashed:
+                continue
+            if answer.changed_sources:
+                raise self._view_error(f"{answer.changed_sources[0]} has another version now")
+
+    def _view_answer(self, partition: str, views: list[str]) -> ReadAnswer:
+        form = ReadForm(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
+        try:
+            return self.course.client.read(form)
+        except NodeError as exc:
+            raise unanswered(ReadRefused, f"{self.name} cannot be verified", exc) from exc
+
+    def _view_error(self, why: str) -> ReadRefused:
+        text = (
+            f"{self.name} is a view, and {why}, so the record of this step would name a version that it has not read."
+            f" Materialize {self.name} again, with any views between the two: select them in the same run"
+        )
+        return ReadRefused(text, [TermForm("content_changed", message=text)], self.course.answer)
 
     def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
         """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.

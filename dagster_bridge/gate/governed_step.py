@@ -136,6 +136,7 @@ class GovernedStep(Course):
         self._verify_unloaded_inputs(context)
         self._verify_observed(context)
         if self.has_permit:
+            self._require_current_views(context)
             require_sealed_between_ops(context, self.answer)
             if self.withholds or self.answer.sealed:
                 self._require_no_reporting_types(context)
@@ -563,6 +564,12 @@ class GovernedStep(Course):
                 [TermForm("input_not_bound", {"asset": name}) for name in names],
                 self.answer,
             )
+
+    def _require_current_views(self, context: StepExecutionContext) -> None:
+        """Raise `ReadRefused` for a view of dbt whose sources have changed, unless `unbound_reads="allow"`."""
+        for key in named_inputs(context) if self.unbound.reads != "allow" else ():
+            if self.verifies(name := name_in(context, key)):
+                EngineInput(self, self.tables, context, key).require_current_view(self.partitions_read(name))
 
     def _verify_observed(self, context: StepExecutionContext) -> None:
         """Verify the governed assets that this step observes and checks, so that the checks count for their versions.

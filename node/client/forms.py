@@ -489,6 +489,8 @@ class ReadForm:
     """Set by `NodeClient.read`. A reader of an earlier release cannot verify a salted version, and is told so."""
     fetched: bool = False
     """Whether the bytes are a file that the writer's node has sent."""
+    views: list[str] = field(default_factory=list[str])
+    """If `asset` is a view: its name, and those of the views behind it. The answer then has `changed_sources`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -516,6 +518,8 @@ class ReadAnswer:
     """If the digest is not that of the wanted version: the media type of that version. It says how to hash the data."""
     pseudonym_keys: list[str] = field(default_factory=list[str])
     """In the same case: the ids of the keys of that version's pseudonyms."""
+    changed_sources: list[str] = field(default_factory=list[str])
+    """The assets behind a view whose newest version is not the one in the view's lineage."""
 
 
 @dataclass(frozen=True, slots=True)

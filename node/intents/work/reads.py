@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal
 
@@ -59,14 +59,31 @@ def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
             raise
         return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
     answers = list(_verify_bytes(cleared, form, digest, sidecar_version))
+    changed = sorted(set(_changed_sources(core, form, versions))) if form.views else []
     if refusal := next((answer for answer in answers if not answer.admitted), None):
-        return refusal
+        return replace(refusal, changed_sources=changed)
     unrecorded = [
         coalition.name
         for coalition in core.coalitions.present()
         if coalition not in wanted and governs(coalition, asset)
     ]
-    return replace(answers[0], unrecorded_in=unrecorded)
+    return replace(answers[0], unrecorded_in=unrecorded, changed_sources=changed)
+
+
+def _changed_sources(
+    core: CoalitionCore, form: ReadForm, versions: Sequence[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
+) -> Iterator[str]:
+    """The inputs of a view's version, and of the views among these, that have another version now."""
+    views, pending, seen = {asset_id(core, name) for name in form.views}, list(versions), set[bytes]()
+    while pending:
+        coalition, view = pending.pop()
+        for source in coalition.holdings.get_all(set(view.body.inputs) - seen, Actuation):
+            seen.add(source.id)
+            asset, partition = source.body.asset, source.body.partition
+            if source.id not in newest_heads(core.coalitions, asset, partition, view.header.realm).values():
+                yield asset
+            elif asset in views:
+                pending.append((coalition, source))
 
 
 def _version_to_read(

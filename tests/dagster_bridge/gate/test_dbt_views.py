@@ -1,0 +1,59 @@
+"""A step reads a view of dbt only while the view's record names the versions that it shows."""
+
+import dagster as dg
+import pandas as pd
+import pytest
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+
+from dagster_runs import failure, materialized
+from dbt_locations import definitions, fork_dbt, write_project
+from warehouse_clinic import materialize, running_clinic
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dbt"),
+]
+
+TABLE, VIEW = "{{ config(schema='own', materialized='table') }} ", "{{ config(schema='own') }} "
+FILES = {
+    "models/base.sql": TABLE + "select random() as n",
+    "models/near.sql": VIEW + "from {{ ref('base') }}",
+    "models/far.sql": VIEW + "from {{ ref('near') }}",
+    "models/mart.sql": TABLE + "from {{ ref('far') }}",
+    "models/size.sql": VIEW + "select count(*) as n from {{ ref('base') }}",
+    "macros/schemas.sql": "{% macro generate_schema_name(name, node) %}{{ name }}{% endmacro %}",
+}
+
+
+def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch):
+    def run(*models, **options):
+        select = [f"own/{model}" for model in models]
+        total = dg.asset(key=["own", "total"], ins={"size": dg.AssetIn(["own", "size"])})(copied)
+        resources = {
+            **defs.resources,
+            "io_manager": DuckDBPandasIOManager(database=str(tmp_path / "study.duckdb")),
+        }
+        return materialize(node, [*defs.assets, total], select=select, resources=resources, **options)
+
+    def copied(size: pd.DataFrame) -> pd.DataFrame:
+        return size
+
+    fork_dbt(monkeypatch)
+    defs = definitions(manifest := write_project(tmp_path, FILES))
+    with running_clinic() as node:
+        assert run("base", "near", "far", "size").success
+        assert run("mart").success
+        assert "this step makes own/base" in failure(run("base", "mart"), "study")[0]
+        base = materialized(run("base"))["own/base"]["comity/record"]
+        text, metadata = failure(run("mart"), "study")
+        assert "own/far is a view" in text
+        assert "own/base has another version" in text
+        assert metadata["comity/causes"][0]["code"] == "content_changed"
+        # The hash shows that this view has the recorded rows.
+        assert run("total").success
+        assert run("near", "far", "mart").success
+        assert base in {version["actuation"] for version in node.reader().lineage("own/mart")["actuations"]}
+        assert run("base").success
+        defs = definitions(manifest)
+        assert run("mart", unbound_reads="allow").success
