@@ -127,13 +127,15 @@ def _successor(author: Author, record: SignedRecord, end: int, begin: int = 0) -
     changes: dict[str, Any] = {"salt": NO_SALT, "not_after": end}
     if hasattr(body, "not_before"):
         changes["not_before"] = max(begin, now() - BEFORE_S)
+    subject = header.subject
     if isinstance(body, Credential):
-        changes["previous"] = record.id
+        # Only a renewal has a subject. `credential issue --previous` leaves it empty.
+        changes["previous"], subject = record.id, (record.id,)
     return author.write(
         header.kind,
         msgspec.structs.replace(body, **changes),
         now(),
-        subject=header.subject,
+        subject=subject,
         outcome=header.outcome,
         name=header.name,
         number=max(sequence_number(), header.number + 1) if header.number else 0,

@@ -54,8 +54,10 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
 
 
 def renewals(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
-    """The credentials in force that continue one, or that it continues, with the same key and terms.
+    """The credentials in force that `comity renew` has linked to one, with the same key and terms.
 
+    A renewal names the earlier credential in its header's subject. `previous` alone is no link: a program may issue a
+    credential again, and then revoke one of the two.
     Automation keeps its later credentials: a revocation of the old one is how it moves on to them.
     """
     if record.header.kind != "credential":
@@ -67,9 +69,9 @@ def renewals(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     same = {other.id: other for other in held if other.id != record.id and _terms(other) == terms}
     linked = [record]
     for link in linked:
-        later = [other.id for other in same.values() if credential_body(other).previous == link.id]
-        ids = [credential_body(link).previous, *(() if terms.subject_kind == "automation" else later)]
-        linked += [same.pop(other) for other in ids if other is not None and other in same]
+        later = [other.id for other in same.values() if link.id in other.header.subject]
+        ids = [*link.header.subject, *(() if terms.subject_kind == "automation" else later)]
+        linked += [same.pop(other) for other in ids if other in same]
     revoked = revoked_by(within, member) if linked[1:] else set[bytes]()
     return [other for other in linked[1:] if other.id not in revoked and _is_unexpired(other)]
 

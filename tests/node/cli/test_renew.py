@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import trio
@@ -18,9 +22,11 @@ from command_line import comity
 from metrics_read import scraped
 from moved_clock import MovedClock
 from receivers import receiver
+from sealed_study import in_clear, sealed_study
 from studies import BASE, INSTITUTE, NORTH, backup, eventually, policy, restore, studies
 
 pytestmark = pytest.mark.slow
+SUPPORT = Path(__file__).parents[2] / "support"
 AUTOMATION = (
     "--kind",
     "automation",
@@ -170,6 +176,18 @@ def test_the_file_of_a_renewed_credential_still_revokes_its_holder(north, clock,
     ] * 3
 
 
+@pytest.mark.parametrize("revoked", ["renewed", "issued"])
+def test_a_credential_that_is_issued_again_is_revoked_separately(north, clock, revoked):
+    ids = {"first": person(north, "officer/1")[0]}
+    clock.day = 80
+    ids["renewed"] = renewed(north, "officer/1")["officer/1"]["successor"]
+    ids["issued"], _ = person(north, "officer/1", "--previous", ids["renewed"])
+    left = north.comity("credential", "revoke", ids[revoked])["left"]
+    gone = {row["credential"] for row in north.reader().credentials() if row["state"] == "revoked"}
+    assert gone == ({ids["first"], ids["renewed"]} if revoked == "renewed" else {ids["issued"]})
+    assert set(left) == set(ids.values()) - gone
+
+
 def test_a_consent_keeps_its_rules_and_each_class_its_days(north, clock, tmp_path):
     (tmp_path / "own.cedar").write_text(BASE)
     consents = ("--consent", "internal=standing:60", "--consent", "*=standing:200", "--consent", "other=live")
@@ -233,6 +251,61 @@ def test_work_that_spans_a_renewal_verifies_in_a_bundle_and_a_report(here, north
     comity("verify", tmp_path / "bundle", "--roots", tmp_path / "roots")
     north.comity("audit", "--since", "2020-01-01", "--out", tmp_path / "report", *study)
     comity("verify", tmp_path / "report", "--require", "enforced,whole")
+
+
+def test_data_that_were_sealed_before_a_renewal_open_after_it(here, clock):
+    study = sealed_study(here)
+    study.release(1)
+    clock.day = 350
+    assert (len(renewed(study.north)), len(renewed(study.institute))) == (2, 2)
+    clock.day = 400
+    assert study.pool().days[0] == 1
+    study.release(2)
+    assert study.pool().days[0] == 2
+    assert in_clear(study.shared) == in_clear(study.north.home / "data") == []
+
+
+KILLED = """
+import os, signal, sys, pytest
+from comity.node.cli.app import app
+from comity.node.client import NodeClient
+from moved_clock import MovedClock
+
+MovedClock(pytest.MonkeyPatch()).day, left = int(sys.argv[1]), iter(range(int(sys.argv[2])))
+
+def write(*_):
+    if next(left, None) is None:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+submit = NodeClient.submit_record
+NodeClient.submit_record = lambda *arguments: write() or submit(*arguments)
+sys.addaudithook(lambda event, paths: event == "os.rename" and str(paths[1]).startswith(sys.argv[3]) and write())
+app(["renew", "--yes", "--home", sys.argv[3]])
+"""
+"""`comity renew` on a day. After some files and records, it is killed just before it writes the next one."""
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_second_run_finishes_a_renewal_that_was_killed(here, north, clock, is_running):
+    north.comity("owner-policy", "publish", "--consent", "*=standing:365")
+    for writes in range(10):
+        clock.day += 350
+        if not is_running:
+            north.stop()
+        command = [sys.executable, "-c", KILLED, str(clock.day), str(writes), north.home]
+        status = subprocess.run(command, cwd=SUPPORT, capture_output=True, check=False).returncode
+        renewed(north)
+        assert renewed(north) == {}
+        if not is_running:
+            here.start(north)
+        ends = {ending.kind: ending.ends for ending in north.reader().endings()}
+        assert ends["certificate"] == ends["credential"]
+        assert min(ends["certificate"], ends["consent"]) > now() + 360 * DAY_S
+        assert eventually(lambda: not problems(north))
+        assert north.make("table")
+        if status != -signal.SIGKILL:
+            break
+    assert (status, writes) == (0, 4 if is_running else 1)
 
 
 def test_a_named_credential_stands_for_its_renewal(north, clock):
