@@ -15,14 +15,15 @@ from comity.node.clearance.clearing import Cleared, clear
 from comity.node.clearance.request import Request, Use
 from comity.node.clearance.table import TABLE
 from comity.node.client import NodeError, StartForm
-from comity.node.client.forms import VerificationForm
+from comity.node.client.forms import RefusalForm, VerificationForm
+from comity.node.client.governance_forms import ReleaseForm
 from comity.node.clock import SystemClock
 from comity.node.core.worker_thread import Worker
 from comity.protocol.errors import LocalProtocolError
 from nodes import still
 from scripted import _CODE, make
 from sealed_study import CLEAR, RELEASED, SEALED, Study
-from studies import BASE, INSTITUTE, NORTH, REFUSED, backup, eventually, on, policy, restore, studies
+from studies import BASE, INSTITUTE, NORTH, REFUSED, SOUTH, backup, eventually, on, policy, restore, studies
 from world import FOUR, World
 
 CLASSES = {"*/released": "released", "*/**": "open"}
@@ -284,3 +285,33 @@ async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
             await worker.run(lambda: kept.request)
     finally:
         worker.close()
+
+
+@pytest.mark.slow
+def test_why_forgets_a_refused_copy_when_the_last_partner_gets_one():
+    def copies(member):
+        return north.bridge.releasable(ReleaseForm(version, member, copying=True)).allowed
+
+    def reported():
+        return sorted(
+            code for refusal in north.comity("why", "a-run")["refused"] for code in refusal["codes"]
+        )
+
+    with studies() as here:
+        members = north, *_ = [here.member(name) for name in (NORTH, INSTITUTE, SOUTH)]
+        nobody = f'[[releases]]\ndata_class = "released"\nrecipients = ["{NORTH}"]\n'
+        here.found("study", members, policy(CLASSES, more=nobody))
+        version, epoch = north.make("released").actuation, north.reader().status()["epoch"]
+        assert (copies(INSTITUTE), copies(SOUTH)) == (False, False)
+        for asset, code in (
+            ("released", "copy_undecided"),
+            ("released", "file_unusable"),
+            ("other", "copy_declined"),
+        ):
+            north.bridge.refused(RefusalForm("a-run", "a-step", [asset], "it has failed", [code]))
+        here.change("study", members, OPEN)
+        eventually(lambda: north.reader().status()["epoch"] != epoch)
+        assert copies(INSTITUTE)
+        assert reported() == ["copy_declined", "copy_undecided", "file_unusable"]
+        assert copies(SOUTH)
+        assert reported() == ["copy_declined", "file_unusable"]

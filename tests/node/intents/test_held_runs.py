@@ -266,6 +266,19 @@ async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path)
 
 
 @pytest.mark.quick
+async def test_waiting_selects_by_data_class_with_and_without_an_intent(house):
+    async def assets_of(data_class):
+        words = ("waiting", "--class", data_class, "--json", "--home", house.home.path)
+        rows = (await trio.to_thread.run_sync(comity, *words)).json
+        return [(row["assets"][0]["asset"].partition("/")[2], bool(row["intent"])) for row in rows]
+
+    await launch(house, "run-1", unit("plain/a", "patients"))
+    await launch(house, "run-2", unit("pooled"))
+    assert await assets_of("plain") == [("plain/a", False)]
+    assert await assets_of("pooled") == [("pooled", True)]
+
+
+@pytest.mark.quick
 async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
     held = await launch(house, "run-1", unit("plain/a", "patients"))
     assert held.steps[0].intent == ""

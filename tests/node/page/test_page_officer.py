@@ -15,11 +15,13 @@ from playwright.sync_api import Page
 import comity
 from accessibility import PHONES, faults
 from api_calls import equip, make, step, submit
+from comity.node.home.home import Home
 from comity.node.page import reports
 from comity.protocol.bodies.governance import AssetRule, Export
 from command_line import comity as command
 from houses import found, inhabited
 from page_visits import enter, go, unfold, with_page
+from studies import policy, studies
 from world import NORTH, policy_body
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -112,3 +114,39 @@ async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, al
     assert sorted(codes) == ["busy", "form_invalid", "form_invalid", "node_timeout"]
     assert not (alone.home.path / reports.DRAFT).exists()
     assert await screen.do(lambda page: faults(page, PHONES)) == []
+
+
+@pytest.fixture(scope="module")
+def in_two_coalitions():
+    with studies() as here:
+        north = here.member(NORTH)
+        with_page(Home(north.home))
+        texts = {"home": policy({"*/private": "internal"}), "study": policy({"*/shared": "shared"})}
+        coalitions = {name: here.found(name, [north], text) for name, text in texts.items()}
+        north.make("private")
+        north.make("shared")
+        yield north, coalitions
+
+
+async def test_a_report_is_about_the_coalition_that_the_page_shows(in_two_coalitions, screen) -> None:
+    north, coalitions = in_two_coalitions
+
+    def download(page: Page, coalition: str) -> bytes:
+        with page.expect_event("load"):
+            page.select_option("#coalition", coalitions[coalition])
+        go(page, "Decided")
+        page.click("#to-report")
+        page.locator("main .lead", has_text=f"coalition {coalition}").wait_for()
+        with page.expect_download() as started:
+            page.click("#report")
+        with ZipFile(started.value.path()) as archive:
+            return archive.read("report/decisions.csv")
+
+    def visit(page: Page) -> None:
+        page.goto(north.comity("page")["link"])
+        page.locator("nav a[aria-current]").wait_for()
+        in_study, at_home = download(page, "study"), download(page, "home")
+        assert (b"/shared" in in_study, b"/private" in in_study) == (True, False)
+        assert (b"/shared" in at_home, b"/private" in at_home) == (False, True)
+
+    await screen.do(visit)
