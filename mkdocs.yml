@@ -131,6 +131,7 @@ nav:
           - spec/report.md
           - spec/peer.md
           - spec/sealing.md
+          - spec/sharing.md
           - spec/pooling.md
           - spec/invitations.md
           - spec/rationale.md

@@ -115,7 +115,7 @@ def has_the_person(server, name):
 
 def test_the_example_of_the_manual_reaches_a_partner(server, study, monkeypatch, tmp_path_factory):
     new_bucket(server, "study")
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[0]
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[-1]
     assert "https://s3.clinic.example" in code
     monkeypatch.setenv("STUDY_KEY", "nobody")
     monkeypatch.setenv("STUDY_SECRET", SECRET)

@@ -155,11 +155,7 @@ def invite(
             "a new coalition needs rules. Either name the assets that it decides on, as in --asset partner_export"
             " --purpose research, or --table SAMPLE, or give --policy FILE"
         )
-    if closed is not None and not asset:
-        raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
-    if keep and (closed is False or not asset):
-        raise ConfigError("--keep lists the columns of a closed export: add --asset, and leave out --open")
-    closed = True if keep else closed
+    closed = _closed_choice(asset, keep, closed=closed)
     tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
     founding = None
     if name:
@@ -198,3 +194,14 @@ def fingerprint_of_cards(
     fingerprint = founders_fingerprint(card.entry().member() for card in founders)
     value = {"fingerprint": fingerprint.hex(), "members": sorted(card.member for card in founders)}
     show_lines(value, as_json, in_groups(fingerprint))
+
+
+def _closed_choice(assets: list[str] | None, keep: list[str] | None, *, closed: bool | None) -> bool | None:
+    """Whether the inviter has asked for closed rules, or for open ones; None if for neither."""
+    if closed is not None and not assets:
+        raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
+    if not keep:
+        return closed
+    if closed is False or not assets:
+        raise ConfigError("--keep lists the columns of a closed export: add --asset, and leave out --open")
+    return True
