@@ -49,7 +49,7 @@ def load_shared(step: GovernedStep | None, manager: Any, context: dg.InputContex
 
     if step is None:
         text = f"{name} comes from the node of its writer, which gives it only to a step that a policy covers"
-        raise ReadRefused(text, [TermForm("fetch_refused", message=text)])
+        raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)])
     partitions = list(partitions_in(context))
     files = Files(".", partner_bytes_max=getattr(manager, "partner_bytes_max", PARTNER_BYTES_MAX))
 

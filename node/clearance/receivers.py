@@ -17,7 +17,6 @@ from comity.attestation.machines.releasing import (
 )
 from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
-from comity.node.client.share_forms import NOT_SHARED
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import owners_withdrawn
 from comity.node.facts.approvers import credential_of
@@ -62,7 +61,7 @@ def asset_is_shared(request: Request[Use]) -> Iterator[UnmetCondition]:
         share = core.shares.get(asset)
         if request.receiver not in (share.to if share is not None else ()):
             text = f"{core.identity.member} does not share {asset} with {request.receiver}"
-            yield UnmetCondition(TermForm(NOT_SHARED, message=text), core, asset)
+            yield UnmetCondition(TermForm("asset_not_shared", message=text), core, asset)
 
 
 def share_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:

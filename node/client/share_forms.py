@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 NOT_SHARED: Final = "asset_not_shared"
-FILE_MISSING: Final = "shared_file_missing"
 VERSION_REPLACED: Final = "version_replaced"
 WRITER_OFFLINE: Final = "writer_offline"
 TRANSFER_BROKEN: Final = "transfer_broken"

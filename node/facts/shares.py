@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client.forms import TermForm
-from comity.node.client.share_forms import FILE_MISSING
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Actuation
 
@@ -48,4 +47,4 @@ def file_missing(version: Actuation) -> TermForm:
         f" keeps no older rows. For dbt, an engine, Spark or an append, {RETURN_A_TABLE}. An attested step needs"
         " Comity's store of files, and each step needs this release of Comity"
     )
-    return TermForm(FILE_MISSING, {"asset": version.asset}, message=text)
+    return TermForm("shared_file_missing", {"asset": version.asset}, message=text)

@@ -104,6 +104,12 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "Another node has signed two different histories of its log. Its disk was set back, or it lies.",
         ),
         LogEvent(
+            "shares_unusable",
+            "warning",
+            "detail",
+            "A note of shares cannot be read or written. If it is `shares.json`, share the assets again.",
+        ),
+        LogEvent(
             "store_failed",
             "error",
             "detail",

@@ -95,7 +95,7 @@ class SharedInput:
                 f"{self.name} comes from the node of its writer, which gives it only under a permit. Read it in a step"
                 " that writes an asset, outside of audit mode"
             )
-            raise ReadRefused(text, [TermForm("fetch_refused", message=text)], course.answer)
+            raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)], course.answer)
         files = self._patiently(
             lambda: share_client.partner_files(course.client, course.answer.intent, self.name)
         )

@@ -164,6 +164,7 @@ def of_records() -> list[type[Form]]:
         "comity.protocol.deciding.extracts",
         "comity.protocol.deciding.evidence",
         "comity.protocol.exchange.bundle",
+        "comity.protocol.exchange.file_ranges",
     )
     elsewhere = {form for form in forms() if form.__module__ in others}
     return [form for form in forms() if form not in elsewhere | ELSEWHERE]

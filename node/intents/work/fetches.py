@@ -18,7 +18,7 @@ from comity.attestation.machines.releasing import copy_record_id, release
 from comity.node.clearance.clearing import Cleared
 from comity.node.clearance.request import HeldPermit, Request, permits_of
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.share_forms import FILE_MISSING, VERSION_REPLACED, FetchForm, PartnerFile
+from comity.node.client.share_forms import FetchForm, PartnerFile
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.results import VersionRecord
@@ -70,9 +70,9 @@ def _gone(core: CoalitionCore, version: Actuation) -> Refused:
         f"@{version.partition}" if version.partition else ""
     )
     if newest_generation(core, version.asset, version.partition) > version.generation:
-        return Refused(VERSION_REPLACED, f"newer versions have replaced {words}")
+        return Refused("version_replaced", f"newer versions have replaced {words}")
     text = f"its node has no file of {words}. A share begins with the next version, so its writer has to make one"
-    return Refused(FILE_MISSING, text)
+    return Refused("shared_file_missing", text)
 
 
 def _record(cleared: Cleared[Literal["fetch"]]) -> None:

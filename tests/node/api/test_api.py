@@ -115,6 +115,9 @@ BRIDGE = [
     ("POST", "/v1/evidence"),
     ("POST", "/v1/subject-indexes"),
     ("POST", "/v1/keys"),
+    ("POST", "/v1/shared-files"),
+    ("POST", "/v1/file-ranges"),
+    ("GET", f"/v1/steps/{'0' * 64}/files"),
     ("POST", "/v1/deletions"),
     ("GET", "/v1/out-of-date"),
     ("GET", "/v1/offered-tables"),
@@ -128,6 +131,7 @@ READER = [
         "/metrics",
         "/v1/status",
         "/v1/coalition",
+        "/v1/shares",
         "/v1/credentials",
         "/v1/code/statements",
         "/v1/intents",
@@ -176,6 +180,7 @@ OPERATOR = [
     ("POST", f"/v1/{name}")
     for name in (
         "records",
+        "shares",
         "looks",
         "verifications",
         "verifications/withdrawals",

@@ -151,6 +151,7 @@ def test_each_table_and_each_named_file_has_one_fate(used: Used, place: Path) ->
         "workers",
         "extracts",
         "pooling",
+        "shared_files",
         "logs",
         "proposals",
     )
