@@ -14,7 +14,6 @@ from comity.dagster_bridge.dagster_facts.project_managers import replaces_whole,
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.shared_tables import shared_tables
 from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import subjects_of
 from comity.protocol.writing.spelling import with_article
@@ -86,6 +85,8 @@ class ManagedOutput(SavedOutput):
             context, key, value, keeps_class=handed_over.restricted is not None
         )
         if any(version.output.is_shared for version in self.versions):
+            from comity.dagster_bridge.gate.shared_tables import shared_tables
+
             self.value, tables = shared_tables(
                 context, key, self.value, [slot.partition for slot in self.slots]
             )

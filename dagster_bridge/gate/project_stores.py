@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 import dagster as dg
 
+from comity.dagster_bridge.dagster_facts.asset_facts import is_partners
 from comity.dagster_bridge.dagster_facts.internals import (
     ComputeGate,
     NoValueSentinel,
@@ -32,21 +33,20 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     partitions_in,
     replace_at_once,
 )
-from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
+from comity.dagster_bridge.dagster_facts.step_facts import input_key, metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate import engine_outputs
 from comity.dagster_bridge.gate.compared_values import with_value
 from comity.dagster_bridge.gate.dbt_models import say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.exports import note_model
-from comity.dagster_bridge.gate.failures import InputMissing, Metadata, as_failures
+from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
 from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
-from comity.dagster_bridge.gate.shared_tables import comes_from_writer, is_listed_as_shared, load_shared
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
@@ -106,12 +106,13 @@ class ProjectStores:
         if key is None:
             return manager.load_input(context)
         name = name_in(context.step_context, key)
-        if comes_from_writer(manager, context, name):
-            value = load_shared(step, manager, context, name)
-        elif step is None:
-            return manager.load_input(context)
+        if is_partners(metadata_in(context.step_context, key)):
+            from comity.dagster_bridge.gate.shared_tables import load_partners
+
+            located = partial(self._load_verified, step, manager, context, key)
+            value = load_partners(step, manager, context, key, located)
         else:
-            value = self._load_located(step, manager, context, key)
+            value = self._load_verified(step, manager, context, key)
         if step is None:
             return value
         if dict(step.outputs_of(context.step_context)):
@@ -119,19 +120,8 @@ class ProjectStores:
                 step.note_loaded(name, value, context.name)
         return value
 
-    def _load_located(
-        self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey
-    ) -> object:
-        """As `_load_verified`. A shared asset that has no copy in the project's exchange comes from its writer."""
-        try:
-            return self._load_verified(step, manager, context, key)
-        except InputMissing:
-            if not is_listed_as_shared(context):
-                raise
-        return load_shared(step, manager, context, name_in(context.step_context, key))
-
     def _load_verified(
-        self, step: GovernedStep, manager: Any, context: dg.InputContext, key: dg.AssetKey
+        self, step: GovernedStep | None, manager: Any, context: dg.InputContext, key: dg.AssetKey
     ) -> object:
         """Load an input, and compare each partition with its record if the step has to verify it.
 
@@ -143,6 +133,8 @@ class ProjectStores:
 
         `lake.loaded()` has the IO manager load any kind of input. Only a lake table is checked again after that load.
         """
+        if step is None:
+            return manager.load_input(context)
         name = name_in(context.step_context, key)
         verifies = step.unbound.reads != "allow" and step.verifies(name)
         in_engine = EngineInput(step, step.tables, context.step_context, key)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import SHARED, declared_of, is_partners
+from comity.dagster_bridge.dagster_facts.asset_facts import SHARED, declared_of
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.project_managers import is_default_manager, partitions_in
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
+from comity.dagster_bridge.gate.failures import InputMissing
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.node.client import TermForm
 from comity.steps.course.errors import ReadRefused, missing, refusing
@@ -23,27 +25,38 @@ MISSING_ALLOWED: Final = "allow_missing_partitions"
 """Metadata of an input, as Dagster's IO managers for files have it: partitions that do not exist yet are left out."""
 
 
-def _metadata_of(context: dg.InputContext) -> Mapping[str, Any]:
-    return context.upstream_output.definition_metadata or {} if context.upstream_output is not None else {}
+def load_partners(
+    step: GovernedStep | None,
+    manager: Any,
+    context: dg.InputContext,
+    key: dg.AssetKey,
+    from_location: Callable[[], object],
+) -> object:
+    """Load a partner's asset from the location that the project names. Without one, it comes from its writer.
+
+    So does a shared asset that has no copy in the project's exchange.
+    """
+    name, metadata = name_in(context.step_context, key), metadata_in(context.step_context, key)
+    if _has_location(manager, context, name, metadata):
+        try:
+            return from_location()
+        except InputMissing:
+            if SHARED not in metadata:
+                raise
+    return _load_shared(step, manager, context, name)
 
 
-def is_listed_as_shared(context: dg.InputContext) -> bool:
-    """Whether the definition of a partner's asset says that its writer shares it, as `partner_assets` does."""
-    metadata = _metadata_of(context)
-    return is_partners(metadata) and SHARED in metadata
-
-
-def comes_from_writer(manager: Any, context: dg.InputContext, name: str) -> bool:
-    """Whether an input is a partner's asset for which the project names no location."""
-    metadata = _metadata_of(context)
-    if not is_partners(metadata) or DATA in metadata:
-        return False
+def _has_location(manager: Any, context: dg.InputContext, name: str, metadata: Mapping[str, Any]) -> bool:
+    if DATA in metadata:
+        return True
     if hasattr(manager, "has_location_for"):
-        return not manager.has_location_for(name)
-    return SHARED in metadata or is_default_manager(manager, context.step_context.instance)
+        return bool(manager.has_location_for(name))
+    if SHARED in metadata:
+        return False
+    return not is_default_manager(manager, context.step_context.instance)
 
 
-def load_shared(step: GovernedStep | None, manager: Any, context: dg.InputContext, name: str) -> object:
+def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputContext, name: str) -> object:
     """Fetch, verify and parse the partitions of an input. Raises: StepError: the step does not get them."""
     from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 

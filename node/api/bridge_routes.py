@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -217,11 +218,16 @@ async def actuate(at: At, form: ActuationForm) -> Response:
         if not is_shared():
             return answer
         versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]
-        return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
+        try:
+            return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
+        except Refused as refusal:
+            # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
+            return replace(answer, not_shared=[TermForm(refusal.code, message=refusal.message)])
 
     answer = await at.answer(recorded)
     if is_shared():
-        await sharing.settle(at.service, asset, [output.partition for output in (form, *form.also)])
+        partitions = [output.partition for output in (form, *form.also)]
+        await at.service.unharmed("this node", partial(sharing.settle, at.service, asset, partitions))
     if form.subjects and not form.partition:
         # The version may be a list whose withdrawal period is 0.
         await end_periods_within(at.service, home)

@@ -23,8 +23,8 @@ from comity.node.client.share_forms import (
     NOT_SHARED,
     TRANSFER_BROKEN,
     WRITER_OFFLINE,
-    FetchForm,
     FilePartAnswer,
+    RangeForm,
     ShareForm,
     ShareState,
 )
@@ -142,7 +142,7 @@ async def partner_files(at: At, intent: RecordId, asset: str) -> Response:
 
 
 @routes.post("/file-ranges", {200: content_of(BYTES, {"type": "string", "format": "binary"})})
-async def fetch(at: At, form: FetchForm) -> Response:
+async def fetch(at: At, form: RangeForm) -> Response:
     """A range of the files of a step's inputs, as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))
     held, writer, ask = await at.service.call(fetches.file_request, at.core, form)

@@ -564,7 +564,7 @@ class ActuationForm:
     seal: bytes = b""
     """The seal in the heading that came with the start, if the version was written sealed."""
     salted: bool = False
-    """Whether `digest` is salted. The node keeps no salt."""
+    """Whether `digest` is salted. No record has the salt."""
     columns_withheld: list[str] | None = None
     """The columns that Comity took out of the step's table; None if not known. An empty name is only counted."""
     shared_digest: str = ""

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.node.client.node_client import NodeClient, _decoded, _quoted
 from comity.node.client.node_errors import AnswerInvalidError
-from comity.node.client.share_forms import FetchForm, FilePartAnswer, PartnerFile, ShareForm, ShareState
+from comity.node.client.share_forms import FilePartAnswer, PartnerFile, RangeForm, ShareForm, ShareState
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRange, split_answer
 
@@ -37,7 +37,7 @@ def partner_files(client: NodeClient, intent: str, asset: str) -> list[PartnerFi
     return client._get(f"/v1/steps/{_quoted(intent)}/files?asset={_quoted(asset)}", list[PartnerFile])
 
 
-def fetch(client: NodeClient, form: FetchForm) -> tuple[FileRange, memoryview]:
+def fetch(client: NodeClient, form: RangeForm) -> tuple[FileRange, memoryview]:
     answer = client._exchange("POST", "/v1/file-ranges", msgspec.json.encode(form), RANGE_S)
     try:
         return split_answer(answer, form.offset)

@@ -86,7 +86,7 @@ class PartnerFile:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchForm:
+class RangeForm:
     """Ask the writer for the files of some inputs of a permitted step, one after the other."""
 
     intent: str

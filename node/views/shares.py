@@ -23,11 +23,13 @@ from comity.node.core.peers import PeerConnection
 from comity.node.facts.assets import governance_in, governs, named_here
 from comity.node.facts.exports import list_of, review_command
 from comity.node.facts.results import VersionRecord, is_copied
+from comity.node.facts.shares import RETURN_A_TABLE, file_missing, file_type_of
 from comity.node.facts.unconfirmed_restore import restore_refusal, term_of
 from comity.node.home.shared_files import SharedFiles
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.views.uses import in_portions
 from comity.protocol.bodies.execution import Actuation, Permit, ShareRelease
+from comity.protocol.deciding.replaced_values import OLDER_ROWS
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.spelling import column_as_written
@@ -62,11 +64,16 @@ def state_of(
     columns = newest.body.content.columns if newest is not None else ()
     if closed:
         columns = tuple(name for name in closed[0] if all(name in listed for listed in closed))
+    has_file = newest is not None and files.path_of(newest.body).exists()
     missing = [
         f"the rules of {other.name} list no columns for it. Run its step once, and then `{review_command(other)}`"
         for other, listed in lists.items()
         if listed == ()
     ]
+    if newest is not None and not has_file:
+        missing += _why_no_file(newest, share.since)
+    if core.observed().covers(asset):
+        missing.append("it is in audit mode, so its versions get no record: see `comity audit-mode`")
     if core not in lists:
         missing.append(f"the policy of {core.name} no longer covers {named_here(core, asset)}")
     if core.restored.unconfirmed() is not None:
@@ -79,10 +86,24 @@ def state_of(
         list(map(column_as_written, columns)),
         is_closed=bool(closed),
         generation=newest.body.generation if newest is not None else 0,
-        has_file=newest is not None and files.path_of(newest.body).exists(),
+        has_file=has_file,
         bytes_kept=files.bytes_in(files.folder_of(asset)),
         missing=missing,
     )
+
+
+def _why_no_file(version: VersionRecord, since: int) -> list[str]:
+    """A sentence if a version without a file suggests that the next one will have none either."""
+    content = version.body.content
+    if file_type_of(version.body):
+        return []
+    if version.header.at > since:
+        return [file_missing(version.body).message]
+    if content.media_type.endswith(OLDER_ROWS) or not content.columns:
+        return [
+            f"its last version may not be a table that its step has returned as a whole. If so, {RETURN_A_TABLE}"
+        ]
+    return []
 
 
 def _newest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:

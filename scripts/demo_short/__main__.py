@@ -83,11 +83,13 @@ def release(clinic: Organization, institute: Organization) -> None:
         "The clinic runs its Dagster project. One line puts all assets under the policies:",
         "defs = govern(defs)",
     )
+    shared = clinic.ask("comity share released", "released is shared with institute.example", "Columns")
+    say("One command shares a table. The two organizations have no folder and no bucket in common:", shared)
     clinic.run(f"{MAKE} '*'")
-    copy = (clinic.path / "../shared/clinic.example/released.parquet").read_bytes()
-    require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the copy for the institute is ciphertext")
+    (copy,) = (file.read_bytes() for file in clinic.path.glob("node/shared/*/*/*"))
+    require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the file for the institute is ciphertext")
     say(
-        'The policy has the line `sealed = ["released"]`, so the shared copy is ciphertext:',
+        'The policy has the line `sealed = ["released"]`, so the node keeps the table as ciphertext:',
         f"{copy[: len(MAGIC)]!r} ...",
     )
     alone = clinic.ask("comity why patients --coalition own", "decided: execute")
@@ -134,9 +136,10 @@ def estimate(clinic: Organization, institute: Organization) -> None:
     seen = (institute.path / "columns.txt").read_text()
     require(seen == "sex days", f"the institute gets sex and days alone, and not {seen}")
     keys = clinic.ask("comity uses released", "institute.example/automation/dagster was given the keys")
+    fetches = clinic.ask("comity share", "institute.example last fetched version 2")
     say(
-        f"The step's copy had only the columns `{seen}`. It got the key from the clinic's node, on record:",
-        keys,
+        f"The step's table had only the columns `{seen}`. Table and key came from the clinic's node, on record:",
+        f"{fetches}\n{keys}",
     )
 
 

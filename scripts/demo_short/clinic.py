@@ -19,6 +19,6 @@ def released(patients: pd.DataFrame) -> pd.DataFrame:
 defs = dg.Definitions(
     assets=[patients, released],
     executor=dg.in_process_executor,
-    resources={"io_manager": GovernedFilesIOManager(base="data", exchange="../shared", publish=["released"])},
+    resources={"io_manager": GovernedFilesIOManager(base="data")},
 )
 defs = govern(defs)

@@ -17,6 +17,6 @@ def survival(released: pd.DataFrame) -> pd.DataFrame:
 defs = dg.Definitions(
     assets=[survival, *partner_assets()],
     executor=dg.in_process_executor,
-    resources={"io_manager": GovernedFilesIOManager(base="data", exchange="../shared")},
+    resources={"io_manager": GovernedFilesIOManager(base="data")},
 )
 defs = govern(defs)

@@ -22,8 +22,8 @@ from comity.node.client.share_forms import (
     TRANSFER_BROKEN,
     VERSION_REPLACED,
     WRITER_OFFLINE,
-    FetchForm,
     PartnerFile,
+    RangeForm,
 )
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX
@@ -183,7 +183,7 @@ class SharedInput:
 
     def _range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
         form, data = share_client.fetch(
-            self.course.client, FetchForm(self.course.answer.intent, versions, offset)
+            self.course.client, RangeForm(self.course.answer.intent, versions, offset)
         )
         return form.sizes, data
 

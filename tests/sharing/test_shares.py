@@ -10,7 +10,7 @@ import pytest
 import comity
 from agents import configure
 from comity.node.client import NodeError, share_client
-from comity.node.client.share_forms import FetchForm
+from comity.node.client.share_forms import RangeForm
 from comity.node.core.service import Service
 from comity.node.intents.work import fetches
 from comity.protocol.bodies.execution import ShareRelease
@@ -107,17 +107,17 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
         comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
     permitted = study.institute.step("pooled", RELEASED)
     with pytest.raises(NodeError, match="does not name such a version"):
-        share_client.fetch(study.institute.bridge, FetchForm(permitted.intent, [version, other]))
+        share_client.fetch(study.institute.bridge, RangeForm(permitted.intent, [version, other]))
 
     # Another member's node names the institute's permit.
     own, request = south.step("pooled", RELEASED), fetches.file_request
     study.north.comity("share", "released", "--to", SOUTH)
-    share_client.fetch(study.institute.bridge, FetchForm(permitted.intent, [version]))
+    share_client.fetch(study.institute.bridge, RangeForm(permitted.intent, [version]))
     with monkeypatch.context() as patch:
         stolen = AskFiles(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
         patch.setattr(fetches, "file_request", lambda *arguments: request(*arguments)._replace(ask=stolen))
         with pytest.raises(NodeError, match="another member"):
-            share_client.fetch(south.bridge, FetchForm(own.intent, [version]))
+            share_client.fetch(south.bridge, RangeForm(own.intent, [version]))
     assert [body.permit.hex() for body in given(study)] == [permitted.permit]
 
 
@@ -245,6 +245,7 @@ def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
     assert study.read().equals(table(1))
     study.release(2, asset)
     assert "add an asset that reads it and returns the table" in caplog.text
+    assert "add an asset that reads it and returns the table" in study.north.says("share")
     assert study.kept() == ["1"]
     assert refusal(study.read).codes == ["shared_file_missing"]
 
@@ -403,7 +404,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
 
     intent = study.institute.step("other", RELEASED).intent
     with study.reading(home=None) as step, pytest.raises(NodeError, match="not among the assets"):
-        share_client.fetch(step._course.client, FetchForm(intent, [version]))
+        share_client.fetch(step._course.client, RangeForm(intent, [version]))
 
 
 def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):

@@ -18,7 +18,7 @@ from comity.attestation.machines.releasing import copy_record_id, release
 from comity.node.clearance.clearing import Cleared
 from comity.node.clearance.request import HeldPermit, Request, permits_of
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.share_forms import FetchForm, PartnerFile
+from comity.node.client.share_forms import PartnerFile, RangeForm
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.results import VersionRecord
@@ -137,7 +137,7 @@ def partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Partner
     return [by_partition[partition] for partition in sorted(by_partition)]
 
 
-def file_request(core: CoalitionCore, form: FetchForm) -> FileRequest:
+def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
     """The request to the writer of some inputs of an own step. The writer checks that the permit names them.
 
     Raises:
