@@ -126,7 +126,7 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
             "comity_requests_sent_total",
             "Requests to peers.",
             {
-                "kind": "`ask`, `cosign`, `feed`, `fetch`, `head` or `offer`",
+                "kind": "`ask`, `ask_shares`, `cosign`, `feed`, `fetch`, `files`, `head` or `offer`",
                 "result": "`answered`, `cancelled`, or the reason why no answer came",
             },
             trouble="`timeout` or `failed` grows: a peer is overloaded or faulty.",
@@ -135,7 +135,7 @@ GROUPS: Final[Mapping[str, tuple[Metric, ...]]] = {
             "comity_requests_received_total",
             "Requests from peers.",
             {
-                "kind": "`ask`, `cosign`, `feed`, `fetch`, `head`, `offer` or `unknown`",
+                "kind": "`ask`, `ask_shares`, `cosign`, `feed`, `fetch`, `files`, `head`, `offer` or `unknown`",
                 "result": "`answered`, `unreadable` or `failed`",
             },
             trouble="`unreadable` grows (a peer is hostile, or runs another version of Comity), or `failed` grows "

@@ -21,8 +21,13 @@ from comity.gossip.transport import (
 from comity.node.telemetry.metrics import Metrics
 
 UNKNOWN: Final = "unknown"
+FILES: Final = "files"
+"""The kind of all requests on the stream for files."""
 _BEGINNINGS: Final = (
     (b"\xa3ask", "ask"),
+    # A list of shares continues after a slot, which is a map of up to three fields. A feed continues after a number.
+    *((b"\xa5after" + slot, "ask_shares") for slot in (b"\x81", b"\x82", b"\x83")),
+    (b"\xa5frame\xaaask_shares", "ask_shares"),
     (b"\xa5after", "feed"),
     (b"\xa5asset", "head"),
     (b"\xa5frame\xa5fetch", "fetch"),
@@ -55,8 +60,8 @@ def kind_of(request: bytes) -> str:
     return next((kind for start, kind in _BEGINNINGS if request.startswith(start, 1)), UNKNOWN)
 
 
-def watched_handler(handler: Handler, metrics: Metrics) -> Handler:
-    """Return a handler that counts the requests that it gets."""
+def watched_handler(handler: Handler, metrics: Metrics, kind: str = "") -> Handler:
+    """Return a handler that counts the requests that it gets, under `kind` or else by their first bytes."""
 
     async def handle(peer: PeerName, payload: bytes) -> bytes:
         result = "failed"
@@ -66,7 +71,7 @@ def watched_handler(handler: Handler, metrics: Metrics) -> Handler:
             result = "unreadable" if answer.startswith(_UNREADABLE, 1) else "answered"
             metrics.bytes.add("sent", by=len(answer))
         finally:
-            metrics.received.add(kind_of(payload), result)
+            metrics.received.add(kind or kind_of(payload), result)
         return answer
 
     return handle
@@ -99,15 +104,16 @@ class WatchedTransport:
         return await self._counted(payload, self._transport.request(peer, payload, timeout_s=timeout_s))
 
     async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
-        return await self._counted(payload, self._transport.request_files(peer, payload, timeout_s=timeout_s))
+        answering = self._transport.request_files(peer, payload, timeout_s=timeout_s)
+        return await self._counted(payload, answering, FILES)
 
     def serve_files(self, handler: Handler) -> None:
-        self._transport.serve_files(watched_handler(handler, self._metrics))
+        self._transport.serve_files(watched_handler(handler, self._metrics, FILES))
 
     def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
         return self._transport.unwilling_relays()
 
-    async def _counted(self, payload: bytes, answering: Awaitable[bytes]) -> bytes:
+    async def _counted(self, payload: bytes, answering: Awaitable[bytes], kind: str = "") -> bytes:
         result = "cancelled"
         try:
             answer = await answering
@@ -118,7 +124,7 @@ class WatchedTransport:
             raise
         finally:
             self._metrics.bytes.add("sent", by=len(payload))
-            self._metrics.sent.add(kind_of(payload), result)
+            self._metrics.sent.add(kind or kind_of(payload), result)
         return answer
 
     async def receive(

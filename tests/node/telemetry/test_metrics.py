@@ -20,12 +20,14 @@ from comity.node.telemetry.watched_transport import kind_of
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import (
     AskFrame,
+    AskSharesFrame,
     CosignFrame,
     FeedFrame,
     FetchFrame,
     Frame,
     HeadFrame,
     OfferFrame,
+    SharedSlot,
     encode_frame,
 )
 from houses import RunningHouse, found, inhabited, street
@@ -148,6 +150,10 @@ def test_values_of_a_label_are_bounded() -> None:
         (HeadFrame(asset="a.example/b"), "head"),
         (HeadFrame(asset="a.example/b", partition="p"), "head"),
         (OfferFrame(records=(b"x",)), "offer"),
+        (AskSharesFrame(), "ask_shares"),
+        (AskSharesFrame(SharedSlot("a.example/b")), "ask_shares"),
+        (AskSharesFrame(SharedSlot("a.example/b", "p")), "ask_shares"),
+        (AskSharesFrame(SharedSlot("a.example/b", "p", bytes(32))), "ask_shares"),
         (CosignFrame(), "cosign"),
         (CosignFrame(b"x", b"y", (b"z",)), "cosign"),
     ],
