@@ -18,8 +18,16 @@ from libp2p.abc import INetConn, INetStream
 from libp2p.custom_types import TProtocol
 
 from comity.gossip.libp2p_coalitions import ACCEPTED, first_bytes
-from comity.gossip.libp2p_host import SILENCE_S, UNREAD_BYTES_MAX, WINDOW_BYTES, MuxedByteStream
-from comity.gossip.libp2p_relay import PIECE_BYTES, UnknownProtocolError, open_stream
+from comity.gossip.libp2p_host import (
+    LONG_READ_BYTES,
+    PIECE_BYTES,
+    SILENCE_S,
+    UNREAD_BYTES_MAX,
+    WINDOW_BYTES,
+    MuxedByteStream,
+    is_relayed,
+)
+from comity.gossip.libp2p_relay import UnknownProtocolError, open_stream
 from comity.gossip.streams import RequestStream
 from comity.gossip.transport import FILE_REQUESTS_MAX, Bounds, PeerName, Reason, RequestError
 from comity.protocol.errors import TransportError
@@ -32,6 +40,8 @@ QUEUE_S: Final = 0.5
 """The window is the data that has arrived in this time. So a vote waits about as long on a slow link."""
 WINDOW_BYTES_MIN: Final = 131_072
 """The narrowest window: two pieces, so that one can travel while the other is confirmed."""
+WRAPPING_BYTES: Final = 30
+"""The bytes that yamux and Noise add to a piece. On a circuit, a shorter piece stays one frame."""
 ARRIVALS_MAX: Final = 1_024
 """Reads that are remembered for that time. A few dozen full reads already make the widest window."""
 FAR_S: Final = 0.02
@@ -51,7 +61,8 @@ class PacedStream(MuxedByteStream):
     """
 
     def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
-        super().__init__(stream)
+        super().__init__(stream, LONG_READ_BYTES)
+        self._piece_bytes = PIECE_BYTES - (WRAPPING_BYTES if is_relayed(stream.muxed_conn) else 0)
         self._on_data = on_data
         self._widest = WINDOW_BYTES
         self._arrivals: deque[tuple[float, int]] = deque(maxlen=ARRIVALS_MAX)
@@ -86,7 +97,7 @@ class PacedStream(MuxedByteStream):
             await self._wait_for_window()
             if start:
                 self._on_data()
-            piece = data[start : start + min(PIECE_BYTES, self._muxed.send_window)]
+            piece = data[start : start + min(self._piece_bytes, self._muxed.send_window)]
             # A circuit cannot continue after a message that was encrypted, but not sent whole.
             with trio.move_on_after(SILENCE_S, shield=True) as stalled:
                 await super().write(piece)

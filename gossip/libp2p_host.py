@@ -14,6 +14,7 @@ import errno
 import logging
 import math
 import socket
+import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final, Literal, TypeAlias
@@ -44,7 +45,13 @@ from libp2p.security.noise.transport import Transport as NoiseTransport
 from libp2p.security.tls.transport import PROTOCOL_ID as TLS
 from libp2p.security.tls.transport import TLSTransport
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
-from libp2p.stream_muxer.yamux.yamux import DEFAULT_WINDOW_SIZE, Yamux, YamuxStream
+from libp2p.stream_muxer.yamux.yamux import (
+    DEFAULT_WINDOW_SIZE,
+    TYPE_DATA,
+    YAMUX_HEADER_FORMAT,
+    Yamux,
+    YamuxStream,
+)
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX
 from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP, TCPListener
@@ -87,6 +94,10 @@ STREAMS_PER_PEER_MAX: Final = 16
 """Streams that a peer may have open towards us: one that we answer, some that it is about to replace, and eight for
 guests. Each further coalition of this node adds three: for requests, gossip and files."""
 READ_BYTES: Final = 65_536
+PIECE_BYTES: Final = 65_507
+"""The longest write whose yamux frame is one Noise message. A cancelled write then cuts no frame in two."""
+LONG_READ_BYTES: Final = 4 * PIECE_BYTES
+"""For sockets, circuits and files. Each read costs several turns of the event loop, whatever its length is."""
 WINDOW_BYTES: Final = 1_048_576
 """Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
 UNREAD_BYTES_MAX: Final = 2 * WINDOW_BYTES
@@ -131,7 +142,7 @@ class BufferedSocket(TrioTCPStream):
         if self._taken == len(self._ahead):
             if self._ended:
                 raise ConnectionClosedError("read after the end of the stream", transport="tcp")
-            self._ahead = await super().read(READ_BYTES)
+            self._ahead = await super().read(LONG_READ_BYTES)
             self._taken = 0
             self._ended = not self._ahead
         end = len(self._ahead) if n is None else self._taken + n
@@ -454,13 +465,13 @@ class MuxedByteStream:
     system call. libp2p sends one after nearly every read, this class when half of the window is used.
     """
 
-    def __init__(self, stream: INetStream) -> None:
+    def __init__(self, stream: INetStream, read_bytes: int = READ_BYTES) -> None:
         muxed = getattr(stream, "muxed_stream", None)
         if not isinstance(muxed, YamuxStream):
             raise LocalProtocolError("a stream that is not of yamux")
         self._stream = stream
         self._muxed = muxed
-        self._read = 0
+        self._read, self._read_bytes = 0, read_bytes
 
     async def widen(self) -> None:
         """Let the peer send `WINDOW_BYTES` ahead. Until then it is yamux's 256 KiB.
@@ -474,15 +485,30 @@ class MuxedByteStream:
     async def read(self) -> bytes:
         with foreign_errors("a stream"):
             try:
-                data = await self._muxed.conn.read_stream(self._muxed.stream_id, READ_BYTES)
+                data = await self._muxed.conn.read_stream(self._muxed.stream_id, self._read_bytes)
             except MuxedStreamEOF:
                 return b""
             await self._renew_window(len(data))
             return data
 
     async def write(self, data: bytes) -> None:
+        muxed = self._muxed
         with foreign_errors("a stream"):
-            await self._muxed.write(data)
+            if not self._fits_one_frame(data):
+                await muxed.write(data)
+                return
+            # yamux's locks for several writers cost more than the encryption. This stream has one writer.
+            await trio.lowlevel.checkpoint_if_cancelled()
+            muxed.send_window -= len(data)
+            header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, muxed.stream_id, len(data))
+            await muxed.conn._write_frame(header + data)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+    def _fits_one_frame(self, data: bytes) -> bool:
+        if self._muxed.closed:
+            return False
+        if self._muxed.send_closed:
+            return False
+        return 0 < len(data) <= min(PIECE_BYTES, self._muxed.send_window)
 
     async def abandon(self) -> None:
         """End the stream in both directions. Never fails, and takes no longer than `RESET_S`."""

@@ -31,6 +31,8 @@ from libp2p.stream_muxer.yamux.yamux import FLAG_SYN, TYPE_PING, YAMUX_HEADER_FO
 
 from comity.gossip.libp2p_host import (
     HANDSHAKE_S,
+    LONG_READ_BYTES,
+    PIECE_BYTES,
     RELAYED_CONNECTIONS,
     MembersSwarm,
     MuxedByteStream,
@@ -53,8 +55,6 @@ CIRCUITS_PER_PEER_MAX: Final = 64
 """Circuits that a relay carries at the request of one peer. It keeps the newest for each target: two per pair."""
 CIRCUITS_MAX: Final = 512
 """Circuits that a relay carries in all: one for each pair of 32 nodes. Each direction buffers one window."""
-PIECE_BYTES: Final = 65_507
-"""The longest write whose yamux frame is one Noise message. A cancelled write then cuts no frame in two."""
 BEAT_S: Final = 1.0
 """The ends of a circuit count time in beats, so that a pause of their own process does not end the circuit."""
 PING_BEATS: Final = 2
@@ -159,7 +159,7 @@ class Circuit(ReadWriteCloser):
         self.neighbour = stream.muxed_conn.peer_id
         self.conn: INetConn | None = None
         self.ended = False
-        self._pipe = MuxedByteStream(stream)
+        self._pipe = MuxedByteStream(stream, LONG_READ_BYTES)
         self._ahead = memoryview(b"")
         self._scopes: set[trio.CancelScope] = set()
         self._unheard = self._unsent = 0
