@@ -60,6 +60,9 @@ def is_spoken_against(
     case = build_case(governance, holdings, intent, ask, relied)
     votes = holdings.get_all(permit.body.votes, Vote)
     named = {i for vote in votes for i in vote.body.adverse}
+    if all(record.id in named for record in case.candidates):
+        # The voters have judged this very case.
+        return False
     known = replace(case, candidates=tuple(r for r in case.candidates if r.id in named))
     effects, words = _effects(case)
     effects_known, words_known = _effects(known)
