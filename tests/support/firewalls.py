@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Self
 
 from machine_tools import TOOL_S, cannot, said_by, tool
@@ -32,6 +33,15 @@ class Host:
     def network(self) -> str:
         return f"/proc/{self.pid}/ns/net"
 
+    @property
+    def cable(self) -> str:
+        """Its port of the bridge."""
+        return f"cable{self.address.rpartition('.')[2]}"
+
+    def received(self) -> int:
+        """The bytes that have arrived from the bridge."""
+        return int(Path(f"/proc/{self.pid}/net/dev").read_text().partition("eth0:")[2].split()[0])
+
     def within(self, *words: str) -> list[str]:
         return [tool("nsenter", "util-linux"), f"--net={self.network}", *words]
 
@@ -55,14 +65,35 @@ class Network(ExitStack):
         return self
 
     def host(self) -> Host:
-        host, cable = self._namespace(), f"cable{self._count}"
+        host = self._namespace()
         _ip(
             self.bridge,
-            f"link add name {cable} type veth peer name eth0 netns {host.pid}",
-            f"link set dev {cable} master switch up",
+            f"link add name {host.cable} type veth peer name eth0 netns {host.pid}",
+            f"link set dev {host.cable} master switch up",
         )
         _ip(host, *_up("eth0", host))
         return host
+
+    @contextmanager
+    def slow_after(self, host: Host, count: int) -> Generator[None]:
+        """A host gets so many bytes at full speed, and then 50 kB a second."""
+        words = self.bridge.within(tool("tc", "iproute2"), "qdisc")
+        said_by(
+            *words, "add", "dev", host.cable, *f"root tbf rate 50kbps burst {count} limit {count}".split()
+        )
+        try:
+            yield
+        finally:
+            said_by(*words, "delete", "dev", host.cable, "root")
+
+    @contextmanager
+    def cut(self, host: Host) -> Generator[None]:
+        """All packets of a host are lost, and nobody is told."""
+        _ip(self.bridge, f"link set dev {host.cable} nomaster")
+        try:
+            yield
+        finally:
+            _ip(self.bridge, f"link set dev {host.cable} master switch")
 
     def start(self, words: Sequence[str], ready: str) -> subprocess.Popen[str]:
         """Start a program, and wait for a line of its output."""

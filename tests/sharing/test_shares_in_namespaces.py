@@ -1,0 +1,152 @@
+"""A table between two members that only dial out, one through an HTTP proxy: cut links, and killed nodes."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from threading import Event
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import configure
+from comity.protocol.limits import FILE_RANGE_BYTES
+from comity.steps.course import sharing
+from firewalls import Host, Network
+from node_processes import ProcessMember, ProcessStudies, process_studies
+from sealed_study import CLEAR, RELEASED
+from shared_study import SharedStudy, large_table
+from studies import INSTITUTE, NORTH, SOUTH, eventually
+from tinyproxy import PASSWORD, USER, tinyproxy_command
+
+pytestmark = pytest.mark.slow
+
+PORT, PROXY_PORT = 4001, 3128
+WITHIN_S = 60.0
+MIDDLE_BYTES = 3 * FILE_RANGE_BYTES // 2
+"""The step has the first range by then, and further ranges are on their way."""
+
+
+@dataclass
+class Relayed(SharedStudy):
+    relay: ProcessMember
+    reader_host: Host
+    network: Network
+
+    def until_connected(self) -> None:
+        for member in (self.north, self.institute):
+            self.here.until_all(member, "study")
+
+    def read_waiting(self, wait_s: float) -> pd.DataFrame:
+        """Read in a step that waits so long for the writer. Its decision may take longer on a busy machine."""
+        with self.reading(wait_max_s=WITHIN_S) as step:
+            step._course.wait_max_s = wait_s
+            rows = step.read(RELEASED)
+            step.write("pooled", rows.head(3))
+        return rows
+
+    @contextmanager
+    def half_read(self, wait_s: float = 1.0) -> Generator[Future[pd.DataFrame]]:
+        """Begin a step, and yield in the middle of its transfer. The rest trickles until the block ends."""
+        host = self.reader_host
+        with (
+            ThreadPoolExecutor(1) as thread,
+            self.network.slow_after(host, MIDDLE_BYTES + FILE_RANGE_BYTES // 8),
+        ):
+            before, reading = host.received(), thread.submit(self.read_waiting, wait_s)
+            eventually(lambda: reading.done() or host.received() - before > MIDDLE_BYTES)
+            assert not reading.done(), reading.result()
+            yield reading
+
+    def require_broken(self, reading: Future[pd.DataFrame], *causes: str) -> None:
+        """The step has failed for a cause that may pass, and has not used a part of the table."""
+        error = reading.exception(WITHIN_S)
+        assert isinstance(error, comity.ReadRefused), error
+        assert (error.codes, error.retryable) == (["transfer_broken"], True), error
+        assert any(cause in str(error) for cause in causes), error
+        assert "after 2 MB. A retry helps" in str(error)
+        assert not (self.institute.home / "data/pooled.parquet").exists()
+
+
+def relayed_study(here: ProcessStudies, network: Network) -> Relayed:
+    proxy = f"http://{USER}:{PASSWORD}@{network.bridge.address}:{PROXY_PORT}"
+    command = tinyproxy_command(here.place, PROXY_PORT, listen=network.bridge.address, connect_ports=[PORT])
+    network.start(network.bridge.within(*command), "Accepting connections")
+    writer_host, reader_host, relay_host = network.host(), network.host(), network.host()
+    writer_host.firewall(only_to=network.bridge)
+    reader_host.firewall()
+    relay_host.firewall(port=PORT)
+    writer = here.member(NORTH, network=writer_host.network, HTTPS_PROXY=proxy)
+    configure(writer, proxy=proxy.replace(f":{PASSWORD}", ""), proxy_password_file="proxy.password")
+    (writer.home / "proxy.password").touch(0o600)
+    (writer.home / "proxy.password").write_text(PASSWORD)
+    reader = here.member(INSTITUTE, network=reader_host.network)
+    relay = here.member(SOUTH, "--listen", f"{relay_host.address}:{PORT}", network=relay_host.network)
+    here.found("study", [relay, writer, reader], CLEAR)
+    return Relayed(here, writer, reader, relay, reader_host, network)
+
+
+def release_across_a_kill(study: Relayed, rows: pd.DataFrame, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Kill the writer's node during the second part of a file. The step continues after the restart."""
+    send, is_sending = sharing.send_part, Event()
+
+    def send_part(client, data, **query):
+        if query["offset"] and not is_sending.is_set():
+            os.kill(study.north.pid, signal.SIGSTOP)
+            is_sending.set()
+        return send(client, data, **query)
+
+    monkeypatch.setattr(sharing, "send_part", send_part)
+    with ThreadPoolExecutor(1) as thread:
+        releasing = thread.submit(study.release, rows)
+        assert is_sending.wait(WITHIN_S), releasing
+        study.north.stop()
+        assert [path.suffix for path in (study.north.home / "shared").glob("*/*/*")] == [".part"]
+        assert study.institute.bridge.partner_assets() == []
+        study.here.start(study.north)
+        releasing.result(WITHIN_S)
+    assert study.kept() == ["1"]
+    study.until_connected()
+
+
+def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node(monkeypatch):
+    with Network() as network, process_studies() as here:
+        study, rows = relayed_study(here, network), large_table(7)
+        study.north.comity("share", "released", "--to", INSTITUTE)
+        release_across_a_kill(study, rows, monkeypatch)
+
+        before = study.reader_host.received()
+        with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not agreed") as refused:
+            study.read(wait_max_s=WITHIN_S)
+        assert (refused.value.codes, refused.value.retryable) == (["relay_unwilling"], False)
+        assert study.reader_host.received() - before < FILE_RANGE_BYTES // 8
+        assert "relay_tables = true" in study.north.says("share")
+        configure(study.relay, relay_tables=True)
+        here.restart(study.relay)
+        eventually(lambda: "relay_tables" not in study.north.says("share"))
+        study.until_connected()
+
+        for victim in (study.north, study.relay):
+            with study.half_read() as reading:
+                victim.stop()
+            study.require_broken(reading, f"the node of {NORTH} is not connected")
+            here.start(victim)
+            study.until_connected()
+
+        with study.half_read() as reading, network.cut(study.reader_host):
+            study.require_broken(reading, f"the node of {NORTH} is not connected")
+        study.until_connected()
+
+        # A step waits for its own node, and continues.
+        with study.half_read(WITHIN_S) as reading:
+            study.institute.stop()
+            here.start(study.institute)
+        assert reading.result().equals(rows)
+        for member, counter in ((study.north, "received"), (study.institute, "sent")):
+            metrics = member.reader()._exchange("GET", "/metrics", None).decode()
+            assert f'comity_requests_{counter}_total{{kind="files",result="answered"}}' in metrics

@@ -1,0 +1,58 @@
+"""Coalitions as in `studies`, but each node is a process with libp2p, perhaps in a network namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from comity_process import DEVNULL, PIPE, ComityProcess
+from command_line import comity
+from houses import environment, short_folder
+from studies import Member, Studies
+
+
+@dataclass
+class ProcessMember(Member):
+    """A member whose `stop` kills its node."""
+
+    network: str | None = None
+    variables: dict[str, str] = field(default_factory=dict)
+    pid: int = 0
+
+
+class ProcessStudies(Studies):
+    def __init__(self, place: Path, stack: ExitStack) -> None:
+        self.place, self._stack = place, stack
+
+    def member(self, name: str, *options: str, network: str | None = None, **variables: str) -> ProcessMember:
+        """Make a home with these options of `comity node init`. Without any, the node only dials out."""
+        member = ProcessMember(name, self.place / name.partition(".")[0], None, network, variables)
+        options = options or ("--address", "none")
+        comity("node", "init", "--member", name, "--purpose", "study", *options, member.home)
+        return member
+
+    def start(self, member: ProcessMember) -> None:
+        log = member.home.with_suffix(".log")
+        direct = {name: value for name, value in environment().items() if not name.lower().endswith("_proxy")}
+        words = ["node", "start", "--home", str(member.home), "--log-file", str(log)]
+        process = ComityProcess(
+            words, direct | member.variables, stdin=DEVNULL, stdout=PIPE, network=member.network
+        )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        assert "is ready" in process.stdout.readline(), log.read_text()
+
+        def kill() -> None:
+            process.kill()
+            process.wait()
+            member.stop = None
+
+        member.pid, member.stop = process.pid, kill
+
+
+@contextmanager
+def process_studies() -> Generator[ProcessStudies]:
+    with short_folder() as place, ExitStack() as stack:
+        yield ProcessStudies(place, stack)
