@@ -59,6 +59,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "log",
         "pool",
         "sealed",
+        "share",
         "values",
     ]
 
