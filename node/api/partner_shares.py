@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from comity.node.api.step_requests import InputSlot, fetch_heads
+from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.facts.published_assets import PARTNER_SLOTS_MAX
 from comity.protocol.errors import DecodeError
@@ -36,7 +37,9 @@ async def shared_assets(service: Service) -> set[str]:
     async def ask(name: str) -> None:
         slots = await _listed_by(service, name)
         assets.update(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
-        held = await service.call(service.core.store.holds, [slot.record for slot in slots if slot.record])
+        held = await service.call(
+            _held_with_versions, service.core, [slot.record for slot in slots if slot.record]
+        )
         new = [slot for slot in slots if slot.record is not None and slot.record not in held]
         with trio.move_on_after(HEADS_S):
             wanted = (
@@ -48,6 +51,16 @@ async def shared_assets(service: Service) -> set[str]:
         for name in sorted(service.connected_nodes()):
             nursery.start_soon(ask, name)
     return assets
+
+
+def _held_with_versions(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
+    """The held ones of some records. The record of a copy can arrive without its version, and does not count then."""
+    records = list(core.store.get(ids))
+    versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
+    held = core.store.holds([version for subject in versions.values() for version in subject])
+    return {
+        record.id for record in records if all(version in held for version in versions.get(record.id, ()))
+    }
 
 
 async def _listed_by(service: Service, name: str) -> list[SharedSlot]:
