@@ -20,7 +20,7 @@ from alliances import agree, recognising
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.machines.releasing import version_decline
 from comity.attestation.machines.voucher_signing import vouched_state
-from comity.node.api import key_routes
+from comity.node.api import key_routes, share_routes
 from comity.node.clearance.request import permits_of
 from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm
 from comity.node.client.forms import VerificationForm
@@ -28,10 +28,18 @@ from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
 from comity.node.client.problems import Refused
 from comity.node.core.service import Service
 from comity.node.home.home import Home
+from comity.node.home.shared_files import SharedFiles
 from comity.node.signing.hand import now
 from comity.node.subjects.subject_client import permit_values
 from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
-from comity.protocol.exchange.frames import AskVoucherFrame, RecordsFrame, decode_answer, encode_frame
+from comity.protocol.exchange.file_ranges import AskFiles, split_answer
+from comity.protocol.exchange.frames import (
+    AskVoucherFrame,
+    ProblemFrame,
+    RecordsFrame,
+    decode_answer,
+    encode_frame,
+)
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.disk.asset_folder import read_sidecar
 from comity.steps.storage.disk.sealed_files import sealed_at
@@ -116,6 +124,7 @@ class ClearedClinic:
             "--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", "home"
         )
         self.issue_agent()
+        self.share()
         self.withdraw()
         self.approval, self.agreements = None, {}
         return self
@@ -158,6 +167,10 @@ class ClearedClinic:
             words = ("release", "approve", f"{NORTH}/{asset}", "--to", INSTITUTE, "--home", self.south.home)
             self.agreements[asset] = command(*words, "--json", status=None).json["record"]
             self.knows(self.agreements[asset])
+
+    def share(self, *words):
+        for asset in ("regional", "result"):
+            self.north.comity("share", asset, "--coalition", "alliance", *words)
 
     def issue_agent(self):
         for coalition in ("home", "region", "alliance"):
@@ -253,6 +266,8 @@ class ClearedClinic:
             self._write("result", "regional")
             self.agree_to_copies("result")
             results.append(north.version("result", "alliance")["actuation"])
+            if not is_copied:
+                self._drop_shared_file(results[1])
             self.approvals += self.as_officer("approve", "result", "--yes").json["records"]
             assert not is_copied or self._copy("result", results[0])
         self._write("spare", "regional")
@@ -269,6 +284,11 @@ class ClearedClinic:
         self.crossed = self.in_core(NORTH, "region", self._crossing)
         assert self.agent.rows("SELECT ward FROM regional")
         self.extract_permits = self._extract_permits()
+
+    def _drop_shared_file(self, version):
+        """The node would release an approved result within a second, unless it lacks the file."""
+        body = self.in_core(NORTH, "alliance", lambda core: core.holdings.get(bytes.fromhex(version)).body)
+        SharedFiles(Home(self.north.home).shared_files, 0).path_of(body).unlink()
 
     def ask_for_permits(self):
         north = self.north
@@ -327,6 +347,19 @@ class ClearedClinic:
 
     def result_key(self):
         return self.partner_key("result")
+
+    def fetch(self, asset="regional"):
+        """The institute's node asks for the file under the same permit. Only clearance may refuse it."""
+        frame, service = self.frames[asset], self.services[INSTITUTE, "alliance"]
+        ask = AskFiles(frame.permit, frame.versions, records=frame.records)
+        answer = self.run(share_routes._from_writer, service, NORTH, ask)
+        if isinstance(answer, ProblemFrame):
+            assert answer.code not in ("shared_file_missing", "version_replaced", "transfer_broken"), answer
+            raise Refused(answer.code, answer.detail)
+        return bytes(split_answer(answer, 0)[1]).startswith(MAGIC)
+
+    def result_fetch(self):
+        return self.fetch("result")
 
     def values(self):
         values = permit_values(self.north.bridge, self.values_under.intent)

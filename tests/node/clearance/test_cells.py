@@ -24,42 +24,46 @@ from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, res
 
 pytestmark = pytest.mark.xdist_group("cells")
 
-# `+`: the other side receives it. The last two columns are `copy` and `partner_key` for a result.
+# `+`: the other side receives it. The last three columns are `copy`, `partner_key` and `fetch` for a result.
 CELLS = """
-                            read check copy own_key partner_key values look extract voucher rollback start finish result_copy result_key
-all_are_met                 +    +     +    +       +           +      +    +       +       +        +     +      +           +
-is_not_invalidated          -    -     -    -       -           -      -    -       -       -        -     -      -           -
-no_check_has_failed         -    +     -    -       -           -      -    -       -       -        -     -      -           -
-is_not_out_of_date          -    -     -    -       -           -      -    -       -       -        -     -      -           -
-rules_withhold_no_more      +    +     -    +       -           +      -    -       +       -        +     +      -           -
-applied_lists_are_current   +    +     -    +       -           -      -    -       -       +        +     +      -           -
-is_sealed_if_it_must_be     +    +     -    +       +           +      +    +       +       +        +     +      -           +
-result_is_not_declined      +    +     +    +       +           +      +    +       +       +        +     +      -           -
-result_is_current           +    +     +    +       +           +      -    -       +       +        +     +      -           +
-result_was_copied           +    +     +    +       +           +      +    +       +       +        +     +      +           -
-result_is_approved          +    +     +    +       +           +      +    +       +       +        +     +      -           +
-a_release_covers_it         +    +     -    +       -           +      -    -       +       +        +     +      -           -
-asset_is_approved           +    +     -    +       -           +      +    +       +       +        +     +      +           +
-owners_agree                +    +     -    +       -           +      +    +       +       +        +     +      -           -
-no_crossing_is_withdrawn    +    +     -    +       -           +      +    +       +       +        +     +      +           +
-receiver_is_member          +    +     -    +       -           +      +    -       +       +        +     +      -           -
-node_may_sign               +    -     -    -       -           -      -    -       -       -        -     -      -           -
-permit_has_its_certificate  +    +     +    +       -           +      +    +       +       +        +     +      +           -
-permit_is_of_this_epoch     +    +     +    -       -           -      -    -       +       +        -     +      -           -
-quorum_stands               +    +     +    -       -           -      +    -       +       +        -     +      +           -
-owners_have_the_same_rules  +    +     +    -       -           -      -    -       +       +        -     +      -           -
-nothing_is_adverse          +    +     +    -       -           -      +    -       +       +        -     -      +           -
-restore_is_confirmed        +    +     -    -       -           -      -    -       -       +        -     +      -           -
-permit_is_not_expired       +    +     +    -       -           +      +    -       +       +        -     +      +           -
-work_may_go_on              +    +     +    -       -           -      +    -       +       +        -     +      +           -
-coalitions_are_open         -    -     -    -       -           -      -    -       -       -        -     -      -           -
-lineage_holds               -    -     -    -       -           +      -    -       -       -        +     +      -           -
-no_coalition_is_skipped     +    +     -    +       -           +      +    -       +       +        +     +      -           -
+                            read check copy own_key partner_key fetch values look extract voucher rollback start finish result_copy result_key result_fetch
+all_are_met                 +    +     +    +       +           +     +      +    +       +       +        +     +      +           +          +
+is_not_invalidated          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+no_check_has_failed         -    +     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+is_not_out_of_date          -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+rules_withhold_no_more      +    +     -    +       -           -     +      -    -       +       -        +     +      -           -          -
+applied_lists_are_current   +    +     -    +       -           -     -      -    -       -       +        +     +      -           -          -
+is_sealed_if_it_must_be     +    +     -    +       +           +     +      +    +       +       +        +     +      -           +          +
+result_is_not_declined      +    +     +    +       +           +     +      +    +       +       +        +     +      -           -          -
+result_is_current           +    +     +    +       +           +     +      -    -       +       +        +     +      -           +          +
+result_was_copied           +    +     +    +       +           +     +      +    +       +       +        +     +      +           -          -
+result_is_approved          +    +     +    +       +           +     +      +    +       +       +        +     +      -           +          +
+a_release_covers_it         +    +     -    +       -           -     +      -    -       +       +        +     +      -           -          -
+asset_is_approved           +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+owners_agree                +    +     -    +       -           -     +      +    +       +       +        +     +      -           -          -
+no_crossing_is_withdrawn    +    +     -    +       -           -     +      +    +       +       +        +     +      +           +          +
+receiver_is_member          +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
+asset_is_shared             +    +     +    +       +           -     +      +    +       +       +        +     +      +           +          -
+node_may_sign               +    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+permit_has_its_certificate  +    +     +    +       -           -     +      +    +       +       +        +     +      +           -          -
+permit_is_of_this_epoch     +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+quorum_stands               +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+owners_have_the_same_rules  +    +     +    -       -           -     -      -    -       +       +        -     +      -           -          -
+nothing_is_adverse          +    +     +    -       -           -     -      +    -       +       +        -     -      +           -          -
+restore_is_confirmed        +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+share_is_confirmed          +    +     -    -       -           -     -      -    -       -       +        -     +      -           -          -
+permit_is_not_expired       +    +     +    -       -           -     +      +    -       +       +        -     +      +           -          -
+work_may_go_on              +    +     +    -       -           -     -      +    -       +       +        -     +      +           -          -
+coalitions_are_open         -    -     -    -       -           -     -      -    -       -       -        -     -      -           -          -
+lineage_holds               -    -     -    -       -           -     +      -    -       -       -        +     +      -           -          -
+no_coalition_is_skipped     +    +     -    +       -           -     +      +    -       +       +        +     +      -           -          -
 """  # noqa: E501
 COLUMNS, *LINES = (line.split() for line in CELLS.strip().splitlines())
 EXPECTED = {scene: dict(zip(COLUMNS, cells, strict=True)) for scene, *cells in LINES}
 # A look comes before the result's copy, and requests that have the members asked again come after the others.
 ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
+# One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
+SCENES = [name for name in EXPECTED if name != "share_is_confirmed"]
 QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_current")
 
 
@@ -78,13 +82,14 @@ def test_each_condition_and_each_use_has_its_cells():
     # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
     without_scene = {"answer_is_for_its_asker", "named_lists_are_current", "nothing_leaves_by_restored_rules"}
     assert {row.condition.__name__ for row in TABLE} - EXPECTED.keys() == without_scene
+    assert EXPECTED["share_is_confirmed"] == EXPECTED["restore_is_confirmed"]
     assert set(get_args(Use)) <= set(COLUMNS)
     assert all(reason.endswith(".") for row in TABLE for reason in row.exempt.values())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in EXPECTED]
+    "scene", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in SCENES]
 )
 def test_the_other_side_receives_only_what_is_cleared(clinic, scene):
     clinic.prepare()
@@ -157,6 +162,7 @@ def applied_lists_are_current(clinic):
 
 
 def is_sealed_if_it_must_be(clinic):
+    """The node's own files stay sealed. tests/sharing tries to fetch a version in clear."""
     clinic.north.comity("key", "unseal", clinic.store.base)
     yield
 
@@ -232,6 +238,12 @@ def receiver_is_member(clinic):
     yield
     for home in Home(clinic.north.home).coalitions():
         home.left.unlink(missing_ok=True)
+
+
+def asset_is_shared(clinic):
+    clinic.share("--stop")
+    yield
+    clinic.share()
 
 
 # The node
