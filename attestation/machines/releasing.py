@@ -45,8 +45,10 @@ MEMBER: Final = "member"
 WAY: Final = "way"
 THROUGH_NODE: Final = "node"
 """The parameter and the value by which the record of a copy says that the member gets it from the writer's node."""
+PERMIT: Final = "permit"
+"""The parameter of such a record that names the permit of the member's first fetch. Without it, nothing has left."""
 APPROVALS_NAMED_MAX: Final = 14
-"""Approvals that the record of a copy names. An observation has 16 parameters."""
+"""Approvals that the record of a copy names. An observation has 16 parameters, so a fetch names one approval less."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,21 @@ def release(
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
 
 
+def first_fetch(
+    holdings: Holdings, author: Author, made: AnyRecord, member: str, permit: bytes, at: int
+) -> SignedRecord:
+    """Sign that the writer's node gives a member a version. It repeats the approvals of a result's release."""
+    released = holdings.get(copy_record_id(holdings, made, member), Observation)
+    approvals = approvals_named(released.body) if released is not None else []
+    named = {
+        f"approval_{number}": text for number, text in enumerate(approvals[: APPROVALS_NAMED_MAX - 1], 1)
+    }
+    body = Observation(
+        NO_SALT, RELEASED_TO, parameters={MEMBER: member, **named, WAY: THROUGH_NODE, PERMIT: permit.hex()}
+    )
+    return author.write("observation", body, at, subject=(made.id,), outcome="observed")
+
+
 def approvals_named(copy: Observation) -> list[str]:
     """The ids (hex) of the approvals that the record of a copy names."""
     return [str(value) for name, value in copy.parameters.items() if name.startswith("approval_")]
@@ -127,6 +144,16 @@ def approvals_named(copy: Observation) -> list[str]:
 def is_through_node(copy: Observation) -> bool:
     """Whether the member of a copy's record gets the version from the writer's node, and not from an exchange."""
     return copy.parameters.get(WAY) == THROUGH_NODE
+
+
+def is_fetch(copy: Observation) -> bool:
+    """Whether the record of a copy says that the writer's node has given the version."""
+    return is_through_node(copy) and PERMIT in copy.parameters
+
+
+def only_allows_fetch(copy: Observation) -> bool:
+    """Whether the record of a copy says no more than that its member may fetch the version."""
+    return is_through_node(copy) and PERMIT not in copy.parameters
 
 
 def _statements_on(
@@ -139,15 +166,32 @@ def _statements_on(
 def copy_record_id(
     holdings: Holdings, made: AnyRecord, member: str, *, in_exchange: bool = False
 ) -> bytes | None:
-    """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
-    for record in _statements_on(holdings, made, in_exchange=in_exchange):
-        if (
-            record.member == made.member
-            and record.header.outcome == "observed"
-            and _releases_to(record, member)
-        ):
-            return record.id
-    return None
+    """The id of the record by which the writer says that a member gets a copy of a version; None if there is none.
+
+    The record of a fetch comes last: a result's approval stood at its release, and may have ended before the fetch.
+    """
+    copies = _copy_records(holdings, made, member, in_exchange=in_exchange)
+    first = min(copies, key=lambda record: is_fetch(record.body), default=None)
+    return first.id if first is not None else None
+
+
+def has_fetched(holdings: Holdings, made: AnyRecord, member: str) -> bool:
+    return any(is_fetch(record.body) for record in _copy_records(holdings, made, member))
+
+
+def has_left_for(holdings: Holdings, made: AnyRecord, member: str) -> bool:
+    """Whether a version was copied for a member, or fetched by it."""
+    return not all(only_allows_fetch(record.body) for record in _copy_records(holdings, made, member))
+
+
+def _copy_records(
+    holdings: Holdings, made: AnyRecord, member: str, *, in_exchange: bool = False
+) -> Iterator[VerifiedRecord[Observation]]:
+    statements = _statements_on(holdings, made, in_exchange=in_exchange)
+    own = (
+        record for record in statements if (record.member, record.header.outcome) == (made.member, "observed")
+    )
+    return (record for record in own if _releases_to(record, member))
 
 
 def back_to_copy(holdings: Holdings, newest: VersionRecord, member: str) -> list[VersionRecord]:

@@ -7,7 +7,6 @@ The rows only pass through the node's memory. Spec: docs/spec/policy.md section 
 from __future__ import annotations
 
 import base64
-from dataclasses import replace
 from itertools import chain
 from typing import Final, Literal
 
@@ -30,9 +29,11 @@ from comity.node.core.service import Service
 from comity.node.facts.assets import governance_in
 from comity.node.facts.result_viewers import viewer_classes
 from comity.node.facts.sealing import is_sealed
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.home import pool_files, subject_indexes
 from comity.node.home.home import Home
+from comity.node.home.shared_files import SharedFiles
 from comity.node.intents.work.sealing_keys import give
 from comity.node.views.request_data import data_of
 from comity.protocol.bodies.execution import Actuation, Observation, ShareRelease
@@ -84,7 +85,10 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
 
 async def _table_parts(service: Service, runners: Runners, record: SignedRecord, now: int) -> list[LookPart]:
     core = service.core
-    if not runners.has_data:
+    is_shared = await service.call(
+        lambda: bool(sharing_coalitions(core, held_version(core, record.header.subject[0]).body.asset))
+    )
+    if not any((runners.has_data, is_shared)):
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
     job = await service.call(
         lambda: _look_job(_clear_look(core, record, now), runners.home, record.header.authority)
@@ -172,7 +176,7 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
 def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes | None) -> Look:
     ((core, version),) = cleared.request.versions
     governance, body, state = governance_in(core), version.body, version.header.governance
-    results, stored = results_of(core, version), _stored(body)
+    results, stored = results_of(core, version), _stored(body, home)
     earlier = chain(
         (result.last_approved for result in results if result.last_approved is not None),
         (
@@ -201,14 +205,14 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
     (person,) = core.holdings.get_all([credential], Credential)
     giving = ShareRelease(NO_SALT, to=person.body.subject, role="look")
     keys = give(cleared, home, giving, same_bytes=True) if is_sealed(core, version) else {}
-    old, person_column = _stored(before.body) if before is not None else None, next(iter(persons), "")
+    old, person_column = _stored(before.body, home) if before is not None else None, next(iter(persons), "")
     if before is not None:
         try:
             compared = clear(Request("check", core, [(core, before)]))
             keys |= give(compared, home, giving, same_bytes=True) if is_sealed(core, before) else {}
         except NotCleared:
             # Only its record is compared, and not its rows.
-            old = replace(_stored(before.body), media_type="")
+            old = msgspec.structs.replace(_stored(before.body, home), media_type="")
     return Look(
         body.asset, body.partition, stored, old, classes, grouped_by, person_column, list(keys.items())
     )
@@ -220,7 +224,10 @@ def _columns_among(version: Stored, *names: object) -> list[str]:
     return [column for name in wanted for column in version.columns if column.casefold() == name]
 
 
-def _stored(version: Actuation) -> Stored:
+def _stored(version: Actuation, home: Home) -> Stored:
     file = version.content
     columns = list(map(column_as_written, file.columns))
-    return Stored(version.generation, file.digest.hex(), file.size, file.media_type, file.rows, columns)
+    shared = str(SharedFiles(home.shared_files.absolute(), 0).path_of(version))
+    return Stored(
+        version.generation, file.digest.hex(), file.size, file.media_type, file.rows, columns, shared
+    )

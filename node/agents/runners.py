@@ -163,7 +163,7 @@ class Runners:
     def _new_runner(self, credential: str) -> _Runner:
         config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
         places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
-        if not (places or config.agents_results or is_pool):
+        if not (places or config.agents_results or is_pool or is_look):
             hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
             raise Refused("agents_off", "this node runs no queries", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:

@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from comity.attestation.judgement.adverse import OUT_OF_DATE
-from comity.node.audit.rows import FOUND_NO_FILE, Row
+from comity.node.audit.rows import FOUND_NO_FILE, GAVE_TABLE, Row
 
 _FINDING: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
 """An entry of `found_since`, with the beginning of the version's id."""
@@ -29,7 +29,9 @@ class OldVersions:
                 self._had[version].add(row.member)
             if row.outcome in _HAD and any(named.startswith(version) for named in row.versions):
                 self._made[version] = row.asset, row.member
-                self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
+                # A fetch leaves no copy that the writer could delete.
+                if GAVE_TABLE not in row.own_word:
+                    self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
                 if row.outcome == "deleted" and row.recipient and FOUND_NO_FILE not in row.text:
                     self._did["copied_copy"].add(version)
                 self._had[version].update([row.recipient] * (row.outcome == "copied"))

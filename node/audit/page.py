@@ -38,6 +38,7 @@ _COLOURS: Final = {
     "result_waits": "defer",
     "deleted": "withdrawn",
     "looked": "voted",
+    "may_fetch": "copy_approved",
     "result_approved": "approved",
     "result_declined": "declined",
 }

@@ -21,6 +21,7 @@ OUTCOMES: Final = {
     "voted": "voted on, and the decision is not held here",
     "copy_approved": "copies approved",
     "copied": "copied for a partner",
+    "may_fetch": "result that a partner may fetch",
     "result_waits": "result kept until it is approved",
     "looked": "rows of a result shown to a person",
     "result_approved": "result approved by a person",
@@ -33,6 +34,7 @@ OFFERED: Final = "The request is for an extract of an offered table, which never
 Texts = tuple[str, ...]
 _OF_RESULTS: Final = {
     "result_waits": "{who} kept {version} until people approve a copy for {to}.",
+    "may_fetch": "{who} let {to} fetch {version}. Only a row of a copy shows that it was fetched.",
     "looked": "{who} looked at rows of {version}.",
     "result_approved": "{who} approved a copy of {version} for {to}.",
     "result_declined": "{who} declined a copy of {version} for {to}.",
@@ -42,12 +44,15 @@ WITH_RETURNED: Final = 6
 """The first form whose rows go by the columns that a table had, and have `classes_left`."""
 FOUND_NO_FILE: Final = "found no file of it left"
 """In the text of a deletion that does not show that there ever was a file."""
+GAVE_TABLE: Final = "says that its node gave the table."
+"""In `own_word` of a copy that is a partner's first fetch of a version."""
 
 
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """A row is a decision or an answer on one asset of a request, or a copy for a partner.
 
     A result that waits for approval has a row, and so has each look at it and each answer. So has each deletion.
+    A partner's first fetch of a shared version is a copy.
 
     A request has a row for each decision, because the members can be asked again. It has a row for each answer of a
     person, also if that answer was withdrawn. If no decision followed its newest votes, these have a row, too.
@@ -176,6 +181,8 @@ def in_words(row: Row, form: int = WITH_RETURNED) -> str:
         first = f"{row.member} made a copy of" if row.outcome == "copied" else f"{who} approved copies of"
         approved = f"{who} approved its version." if who and row.outcome == "copied" else ""
         sentences = [f"{first} {row.asset} for {to}.", approved, row.text]
+        if GAVE_TABLE in row.own_word:
+            sentences[0] = f"The node of {row.member} gave the table {row.asset} to a step of {to}."
     else:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
         wanted = f"make {row.asset}" + (f" from {shortened(row.inputs)}" if row.inputs else "")

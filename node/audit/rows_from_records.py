@@ -18,12 +18,19 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
 from comity.attestation.judgement.reviews import CountedStatements
 from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
-from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
+from comity.attestation.machines.releasing import (
+    COPY_DECLINED,
+    COPY_WAITS,
+    MEMBER,
+    RELEASED_TO,
+    is_fetch,
+    only_allows_fetch,
+)
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.row_columns import add_columns, classes_of_table
-from comity.node.audit.rows import FOUND_NO_FILE, OFFERED, UNSEEN, WITH_RETURNED, Row, Texts
+from comity.node.audit.rows import FOUND_NO_FILE, GAVE_TABLE, OFFERED, UNSEEN, WITH_RETURNED, Row, Texts
 from comity.node.client.look_forms import LOOKED
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import Stored
@@ -456,10 +463,23 @@ class Request:
         return versions
 
 
+def _copy_outcome(root: Stored, past: PastGovernance) -> str:
+    """The outcome of a statement about copies, or `fetched`. Forms before 6 know no shares."""
+    outcome = ABOUT_COPIES[root.body.claim, str(root.header.outcome)]
+    if outcome != "copied":
+        return outcome
+    if past.form < WITH_RETURNED:
+        return outcome
+    if only_allows_fetch(root.body):
+        return "may_fetch"
+    return "fetched" if is_fetch(root.body) else outcome
+
+
 def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
     root, header = matter.root, matter.root.header
-    outcome = ABOUT_COPIES[root.body.claim, str(header.outcome)]
+    event = _copy_outcome(root, past)
+    outcome = "copied" if event == "fetched" else event
     who = past.approver(root) or past.signer(root)
     version = next((record for record in matter.about if record.header.kind == "actuation"), None)
     row = Row(
@@ -486,6 +506,8 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
         row.rows_made = None if version.body.content.media_type in PADDED else 0
     if outcome == "copied":
         row.own_word = f"Only {header.member} says that the copy was made."
+        if event == "fetched":
+            row.own_word = f"Only {header.member} {GAVE_TABLE}"
         row.approved_by = in_order(map(past.approver, matter.approvals()))
     elif outcome == "deleted":
         is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
@@ -494,7 +516,7 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
         row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
     elif outcome == "looked":
         row.looked_by = (who,)
-    elif outcome != "result_waits":
+    elif outcome not in ("result_waits", "may_fetch"):
         row.taken_back = in_order(f"revoked {date_of(record.header.at)}" for record in revocations)
         if outcome == "result_declined":
             row.declined_by, row.text = (who,), _reason(root, past)

@@ -356,7 +356,7 @@ class ReleaseEntry(TypedDict):
     record: str
     """The id of the agreement, for `comity release withdraw`; empty if it is waiting."""
     version: NotRequired[str]
-    """The id of the version, if a release asks for the approval of each version. The next five keys come with it."""
+    """The id of the version, if a release asks for the approval of each version. The next six keys come with it."""
     partition: NotRequired[str]
     generation: NotRequired[int]
     digest: NotRequired[str]
@@ -364,6 +364,8 @@ class ReleaseEntry(TypedDict):
     rows: NotRequired[int]
     reason: NotRequired[str]
     """Why the version is declined or outdated; otherwise empty."""
+    shared: NotRequired[bool]
+    """Whether the member fetches the version from this node, because of `comity share`."""
 
 
 class OwnerConsent(TypedDict):

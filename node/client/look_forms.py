@@ -61,6 +61,8 @@ class Stored(msgspec.Struct, frozen=True):
     media_type: str
     rows: int
     columns: list[str]
+    shared_file: str = ""
+    """The path at which the node keeps the version if its asset is shared."""
 
 
 class Look(msgspec.Struct, frozen=True, tag=True):

@@ -436,7 +436,7 @@ class PartnerCopy(TypedDict):
     to: str
     """The member that got the copy, or `*` for every member."""
     at: int
-    """When the copy was released."""
+    """When the copy was released. For a fetched version: the time of the last fetch that this node knows."""
     partition: str
     """The partition."""
     generation: int
@@ -445,6 +445,8 @@ class PartnerCopy(TypedDict):
     """The id of the version's materialization record."""
     approved_by: list[str]
     """The SPIFFE ids of the people who approved this version. Approvals of all versions are not listed."""
+    fetched: bool
+    """Whether the writer's node gave the member the table. Otherwise the writer has made the copy."""
 
 
 class ResultLook(TypedDict):

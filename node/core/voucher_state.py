@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
 from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
-from comity.attestation.machines.releasing import copy_record_id, lets_cross
+from comity.attestation.machines.releasing import has_left_for, lets_cross
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossings import crossed_by
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
@@ -111,7 +111,7 @@ def owners_withdrawn(core: BaseCore, newest: VerifiedRecord[Actuation], recipien
         state = version.header.governance
         if state is None or version.member != newest.member or not any(map(stands_for, state.owners)):
             continue
-        if version is newest or not copy_record_id(holdings, version, recipient):
+        if version is newest or not has_left_for(holdings, version, recipient):
             steps[version.body.intent, version.body.asset] = state.vouched
             ahead += holdings.get_all(set(version.body.inputs) - seen, Actuation)
             seen.update(version.body.inputs)

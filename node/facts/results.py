@@ -20,6 +20,7 @@ from comity.attestation.machines.releasing import (
     ReleaseNeeds,
     copy_answers,
     copy_record_id,
+    has_left_for,
     has_results,
     recipients_waited_for,
     release_needs,
@@ -120,6 +121,11 @@ def last_copied(core: CoalitionCore, version: VersionRecord, to: str) -> Version
 
 def is_copied(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
     return any(copy_record_id(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
+
+
+def has_left(core: CoalitionCore, made: VersionRecord, to: str) -> bool:
+    """Unlike `is_copied`, this is false for a result that a member may fetch, and has not fetched yet."""
+    return any(has_left_for(holder.holdings, twin, to) for holder, twin in with_twins(core, made))
 
 
 def why_replaced(core: CoalitionCore, version: VersionRecord, to: str) -> str:

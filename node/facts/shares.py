@@ -25,6 +25,10 @@ def sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
     return [coalition for coalition in core.coalitions.present() if asset in coalition.shares]
 
 
+def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
+    return any(member in coalition.shares[asset].to for coalition in sharing_coalitions(core, asset))
+
+
 def newest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
     """The highest generation of a partition in production, in any coalition of the node; 0 if it has none."""
     heads = (other.store.heads(asset, partition, coalition=other.coalition) for other in core.coalitions)

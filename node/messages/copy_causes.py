@@ -21,7 +21,9 @@ _UNTIL_COPIED: Final = (
 OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 
 
-def until_copied(asset: str) -> str:
+def until_copied(asset: str, *, is_shared: bool) -> str:
+    if is_shared:
+        return "the partner's steps can fetch it within seconds. If they cannot, `comity share` says what is missing"
     return UNTIL_COLLECTED if is_answer(asset) else _UNTIL_COPIED
 
 

@@ -27,9 +27,8 @@ def result_routes(
         await require_here(id_of(version).hex())
         facts = await service.call(result_for_key, service.core, version, key)
         role = request.scope["state"]["session"].role
-        return json_answer(
-            facts | {"role": role, "setup": "" if runners.has_data or facts["is_answer"] else SETUP}
-        )
+        can_show = any((runners.has_data, facts["is_answer"], facts["is_shared"]))
+        return json_answer(facts | {"role": role, "setup": "" if can_show else SETUP})
 
     @router.post("/looks")
     async def looks(form: LookForm, request: Request) -> Response:

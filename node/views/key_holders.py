@@ -26,11 +26,10 @@ class KeyHolders:
         if version.seal:
             self._count(who, "write", "", row.at, [row.id])
 
-    def add_giving(self, row: FiledRecord) -> None:
+    def add_giving(self, row: FiledRecord, grant: ShareRelease) -> None:
         """Read a record of keys. Only the writer of a version can know who got its key."""
-        if row.kind == "share_release" and (grant := row.read(ShareRelease)) is not None:
-            versions = [version for version in grant.versions if self._writers.get(version) == row.member]
-            self._count(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
+        versions = [version for version in grant.versions if self._writers.get(version) == row.member]
+        self._count(grant.to or "", grant.role or "permit", grant.worker, row.at, versions)
 
     def _count(self, who: str, role: KeyRole, worker: str, at: int, versions: Sequence[bytes]) -> None:
         if not versions or not self._in_period(at):

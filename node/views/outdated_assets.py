@@ -51,11 +51,12 @@ def _outdated(core: CoalitionCore, governance: Governance, head: Head) -> Outdat
         columns_withheld(core.holdings, governance, version)
         + columns_replaced(core.holdings, governance, version)
     )
+    # A fetch leaves no copy that the writer could remove, and the node refuses the next one.
     copied = [
         member
         for member in governance.epoch.members
         if member != version.member
-        and copy_record_id(core.holdings, version, member) is not None
+        and copy_record_id(core.holdings, version, member, in_exchange=True) is not None
         and release_needs(core.holdings, governance, version, member, core.clock.now()).withheld
     ]
     intent = core.holdings.get(version.body.intent, Intent) if withheld or copied else None

@@ -12,7 +12,7 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
+from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, only_allows_fetch
 from comity.attestation.policy.releases import class_within
 from comity.node.client.export_forms import OUTGOING
 from comity.node.core.core import CoalitionCore
@@ -74,6 +74,8 @@ class Outflow:
         if row.kind == "observation":
             body, header = row.read(Observation), row.read_header()
             if is_own and body and header and (body.claim, header.outcome) == (RELEASED_TO, "observed"):
+                if only_allows_fetch(body):
+                    return
                 to = str(body.parameters.get(MEMBER, ""))
                 exits = {(_exit_of_copy(_own_asset(core, version), to), "") for version in header.subject}
         elif row.kind == "actuation":

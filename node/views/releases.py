@@ -26,7 +26,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.facts.approvers import signer_name
 from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.results import approvals_of, is_copied, merged, own_slots, sharing
+from comity.node.facts.results import approvals_of, has_left, is_copied, merged, own_slots, sharing
+from comity.node.facts.shares import is_shared_with
 from comity.node.facts.versions import with_twins
 from comity.node.messages.copy_causes import copy_due, copy_lacks
 from comity.node.messages.pooled import PADDED
@@ -120,10 +121,13 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
         if not has_releases and any(holder is not core for holder, _ in sharing(core, version, to)):
             # The receiver's coalition shows it, and commands name that one.
             continue
-        request, has_copy = copy_request(core, version, to), is_copied(core, version, to)
+        request, has_copy = copy_request(core, version, to), has_left(core, version, to)
         unmet = list(unmet_by(request))
         causes[has_copy] += copy_causes(request, unmet, has_copy=has_copy)
-        if not unmet and not has_copy:
+        if is_shared_with(core, asset, to):
+            # No copy is ever due: the member's steps fetch the version.
+            continue
+        if not unmet and not is_copied(core, version, to):
             causes[has_copy].append(copy_due(asset, is_result=bool(request.results)))
     states = {
         False: "is written, and some or all partners get no copy of it",
@@ -203,6 +207,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
             "rows": version.body.content.rows,
             "reason": result.reason
             or ("" if result.lacks else "; ".join(cause.message for cause in result.causes)),
+            "shared": is_shared_with(core, version.body.asset, result.to),
         }
         if version.body.content.media_type in PADDED:
             del row["rows"]

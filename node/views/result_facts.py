@@ -20,7 +20,8 @@ from comity.node.facts.assets import governance_in
 from comity.node.facts.record_limits import upgrade_hint
 from comity.node.facts.record_lookup import target_of
 from comity.node.facts.result_viewers import viewer_classes
-from comity.node.facts.results import VersionRecord
+from comity.node.facts.results import VersionRecord, has_left
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.facts.versions import held_version, with_twins
 from comity.node.messages.pooled import PADDED
 from comity.node.messages.terms import obligation_form
@@ -105,6 +106,13 @@ def _everybody(core: CoalitionCore, version: VersionRecord) -> str:
     return f"other member (now {others or 'none'})"
 
 
+def _state_shown(core: CoalitionCore, result: Result) -> str:
+    """A result that its recipient may fetch is only approved until the first fetch."""
+    if result.state != "copied":
+        return result.state
+    return "copied" if has_left(core, result.made, result.to) else "approved"
+
+
 def _recipient_line(core: CoalitionCore, result: Result) -> str:
     who = f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to
     missing = [f"an approval in the role {words.name(role)}" for role in result.lacks.approvals]
@@ -115,7 +123,7 @@ def _recipient_line(core: CoalitionCore, result: Result) -> str:
         "waiting": f"{who} gets a copy after {words.row(missing)}.",
         "approved": f"{who} gets a copy: it is approved.",
         "copied": f"{who} gets the copy: it was released, and nobody can take it back.",
-    }.get(result.state, f"{who} gets no copy: {result.reason}.")
+    }.get(_state_shown(core, result), f"{who} gets no copy: {result.reason}.")
 
 
 def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
@@ -146,7 +154,7 @@ def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any
         {
             "to": result.to,
             "named": f"every {_everybody(core, version)}" if result.to == EVERYBODY else result.to,
-            "state": result.state,
+            "state": _state_shown(core, result),
             "lacks": result.lacks.approvals,
             "answers": [
                 {
@@ -174,4 +182,5 @@ def result_for_key(core: CoalitionCore, name: str, public: str) -> dict[str, Any
         "copies": copies,
         "credentials": credentials,
         "is_answer": is_answer(version.body.asset),
+        "is_shared": bool(sharing_coalitions(core, version.body.asset)),
     }

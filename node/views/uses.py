@@ -1,4 +1,4 @@
-"""`comity uses`: who read an asset, which partners got copies, and what was made from it (`--made`).
+"""`comity uses`: who read an asset, which partners got copies or fetched it, and what was made from it (`--made`).
 
 Functions of the core.
 Each answer comes from a generator. It yields None between two portions of the records, so that votes do not wait.
@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING, Final, cast
 from comity.attestation.authority.findings import short
 from comity.attestation.machines.deletions import EXCHANGE, STORE, deletions
 from comity.attestation.machines.invalidation import out_of_date
-from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals_named
+from comity.attestation.machines.releasing import (
+    MEMBER,
+    RELEASED_TO,
+    approvals_named,
+    is_fetch,
+    only_allows_fetch,
+)
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
@@ -31,12 +37,21 @@ from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
 from comity.node.views.key_holders import KeyHolders
 from comity.protocol.bodies.contradictions import slot_of
-from comity.protocol.bodies.execution import Actuation, Intent, Observation, Transition, Vote
+from comity.protocol.bodies.execution import (
+    Actuation,
+    Intent,
+    Observation,
+    Permit,
+    ShareRelease,
+    Transition,
+    Vote,
+)
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer
+from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
@@ -135,15 +150,19 @@ def in_portions(query: Callable[[int, int], list[FiledRecord]]) -> Iterator[list
 def _copies(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str, Observation]]:
     """The copies that partners got of a version, each with its time, the partner, and its first record.
 
-    A restored node can record a copy again before a partner sends the first record back.
+    A partner's first fetch is one of them. A restored node can record a copy again before a partner sends the first
+    record back.
     """
-    first: dict[str, tuple[int, str, Observation]] = {}
+    first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = row.read(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
+            if only_allows_fetch(body):
+                continue
             member = str(body.parameters.get(MEMBER, ""))
-            if member not in first or row.at < first[member][0]:
-                first[member] = row.at, member, body
+            key = member, is_fetch(body)
+            if key not in first or row.at < first[key][0]:
+                first[key] = row.at, member, body
     return iter(first.values())
 
 
@@ -194,10 +213,12 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
     yield from tally.add_requests()
     for page in in_portions(partial(core.store.filed, keys_subject(named.asset))):
         for row in page:
-            tally.keys.add_giving(row)
+            tally.add_giving(row)
         yield None
     rows = sorted(tally.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
-    copies = sorted(tally.copies, key=lambda row: (row["at"], row["to"]), reverse=True)
+    copies = sorted(
+        tally.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
+    )
     yield {
         "asset": named.asset,
         "partition": named.partition,
@@ -227,7 +248,11 @@ class _UsesCollector:
         """By member, person, purpose and the asset that was made."""
         self._people: dict[bytes, tuple[str, str]] = {}
         """By credential: its subject, and whether that is a person, an agent or an automation."""
-        self.copies: list[PartnerCopy] = []
+        self.copies: dict[tuple[bytes, str, bool], PartnerCopy] = {}
+        """By version, member, and whether the member has fetched it."""
+        self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
+        self._slots: dict[bytes, tuple[str, str, int]] = {}
+        """By version that is asked about: its writer, partition and generation."""
         self.looks: list[ResultLook] = []
         self.keys = KeyHolders(lambda at: at in period)
         self._versions: set[bytes] = set()
@@ -250,23 +275,47 @@ class _UsesCollector:
         if not self._subject.has([row.id]):
             return
         self.keys.add_version(row, body, self._person(body.metering.authority)[0] if body.seal else "")
+        self._slots[row.id] = row.member, body.partition, body.generation
         for at, member, copy in _copies(self._core, row.id):
-            if at in self._period:
-                self.copies.append(
-                    {
-                        "to": member,
-                        "at": at,
-                        "partition": body.partition,
-                        "generation": body.generation,
-                        "actuation": row.id.hex(),
-                        "approved_by": _approvers(self._core, row.id, copy),
-                    }
-                )
+            self._copy_records[row.id, member, is_fetch(copy)] = copy
+            self._add_copy(row.id, member, at, fetched=is_fetch(copy))
         for at, who in _looks(self._core, row.id):
             if at in self._period:
                 self.looks.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
+
+    def add_giving(self, row: FiledRecord) -> None:
+        """Read a record of keys or of files that the writer's node gave."""
+        grant = row.read(ShareRelease) if row.kind == "share_release" else None
+        if grant is None:
+            return
+        if not grant.files:
+            self.keys.add_giving(row, grant)
+            return
+        permit = self._core.holdings.get(grant.permit, Permit)
+        member = permit.member if permit is not None else member_of(grant.to or "")
+        for version in filter(self._slots.__contains__, grant.versions):
+            if self._slots[version][0] == row.member:
+                self._add_copy(version, member, row.at, fetched=True)
+
+    def _add_copy(self, version: bytes, member: str, at: int, *, fetched: bool) -> None:
+        if at not in self._period:
+            return
+        key = version, member, fetched
+        if key in self.copies:
+            self.copies[key]["at"] = max(at, self.copies[key]["at"])
+            return
+        (_, partition, generation), copy = self._slots[version], self._copy_records.get(key)
+        self.copies[key] = {
+            "to": member,
+            "at": at,
+            "partition": partition,
+            "generation": generation,
+            "actuation": version.hex(),
+            "approved_by": _approvers(self._core, version, copy) if copy is not None else [],
+            "fetched": fetched,
+        }
 
     def add_reader(self, row: FiledRecord) -> None:
         """Read an intent or an actuation that has a version of the asset among its inputs."""
@@ -454,7 +503,9 @@ def _add_out_of_date(rows: dict[str, OutOfDate], core: CoalitionCore, version: b
     if actuation is None or actuation.header.at not in period:
         return
     records = [(holder, twin.id) for holder, twin in with_twins(core, actuation)]
-    copied = {member for holder, i in records for _, member, _ in _copies(holder, i)}
+    copies = [(member, copy) for holder, i in records for _, member, copy in _copies(holder, i)]
+    # A fetch leaves no copy that the writer could delete.
+    copied = {member for member, copy in copies if not is_fetch(copy)}
     readers = (
         (holder, row) for holder, i in records for row in holder.store.at_places(holder.store.readers([i]))
     )
@@ -468,7 +519,7 @@ def _add_out_of_date(rows: dict[str, OutOfDate], core: CoalitionCore, version: b
     was_copied = bool(copied) or any(record.body.parameters.get("files") for record in in_exchange)
     asset, none = actuation.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
     entry = rows.setdefault(asset, cast("OutOfDate", {"asset": asset, "member": writer, "had": [], **none}))
-    entry["had"] = sorted({*entry["had"], writer, *copied, *had})
+    entry["had"] = sorted({*entry["had"], writer, *(member for member, _ in copies), *had})
     entry["versions"] += 1
     entry["copied"] += was_copied
     entry["copies_deleted"] += was_copied and bool(in_exchange)

@@ -6,6 +6,7 @@ Nothing is written there. A name only says where to look: the digest decides whe
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -124,7 +125,22 @@ def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | 
                         continue
                     if sealed.heading in dict(job.keys):
                         return sealed.opened(dict(job.keys)[sealed.heading]).data
+    with contextlib.suppress(OSError, FileError):
+        return _shared_file(job, version)
     return None
+
+
+def _shared_file(job: Look, version: Stored) -> bytes | None:
+    """The plaintext of the file that the node keeps for a share. A store keeps waiting results only if it publishes."""
+    path = Path(version.shared_file)
+    file, keys = OpenFile(path), dict(job.keys)
+    if (sealed := sealed_in(path, file)) is not None:
+        if sealed.digest != version.digest:
+            return None
+        return sealed.opened(keys[sealed.heading]).data if sealed.heading in keys else None
+    view = file.view()
+    data, salt = view.read(version.size), view.read()
+    return data if salted(hashlib.sha256(data).hexdigest(), salt) == version.digest else None
 
 
 class _Folder:

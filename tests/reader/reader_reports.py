@@ -115,6 +115,9 @@ def copy_rows(record: Record, about: list[Record], records: Records) -> Iterator
     """The rows that an observation about copies can have: one for each version that fits its subject."""
     header, outcome = record.header, COPIES[record.body["claim"], record.header["outcome"]]
     outcome = "result_approved" if outcome == "copy_approved" and "shown" in record.body else outcome
+    parameters = record.body.get("parameters", {})
+    if (outcome, parameters.get("way"), "permit" in parameters) == ("copied", "node", False):
+        outcome = "may_fetch"
     for version in (r for r in about if r.header.get("outcome") == "promoted"):
         asset, member = version.body["asset"], header["member"]
         subjects = {"copy_approved": sha(asset.encode()), "deleted": sha(b"deleted" + version.id)}

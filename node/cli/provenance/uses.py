@@ -55,7 +55,7 @@ def uses(
         ),
     ] = False,
 ) -> None:
-    """Show the uses of an asset, the copies that partners got, the looks of officers, and who got keys.
+    """Show the uses of an asset, the copies and tables that partners got, the looks of officers, and who got keys.
 
     Each line is one person, agent or automation that wrote one asset for one purpose. A step counts if it could read
     the data: an own step that has started, or a partner's step that was permitted.
@@ -115,15 +115,16 @@ def _use_cells(use: AssetUse, own: str) -> tuple[str, ...]:
 
 def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
     """Print for each partner how many versions it got, and the newest one."""
-    copies: defaultdict[str, list[PartnerCopy]] = defaultdict(list)
+    copies: defaultdict[tuple[str, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
-        copies[copy["to"]].append(copy)
-    for member, got in copies.items():
+        copies[copy["to"], copy.get("fetched", False)].append(copy)
+    for (member, fetched), got in copies.items():
         last, versions = got[0], counted(len(got), "version")
         slot = slot_of(uses["asset"], last["partition"])
         by = ", ".join(_person(name, own) for name in last.get("approved_by", ()))
+        how = "was given the tables" if fetched else "got copies"
         out.print(
-            f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
+            f"{EVERY.get(member, member)} {how} of {versions}, the last at {when(last['at'])}: {slot}, generation"
             f" {last['generation']}{f', approved by {by}' * bool(by)}."
         )
     if uses["copies_more"]:

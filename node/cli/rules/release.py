@@ -26,7 +26,7 @@ from comity.node.cli.terminal.output import Console, show_lines, tell
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.identifiers import member_of, pattern_matches
 from comity.protocol.writing.spelling import whole_pattern
 
 if TYPE_CHECKING:
@@ -180,12 +180,23 @@ def _agree_to_all(
         )
     lines += [f"  still missing: {need.message}" for need in lacking]
     if not lacking:
-        lines.append(
-            "  the next run that materializes or reads the asset writes the copy, if nothing else is missing"
-        )
+        lines.append(f"  {_how_it_leaves(hand, whole, to)}, if nothing else is missing")
     show_lines(done, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
+
+
+def _how_it_leaves(hand: Hand, asset: str, to: str) -> str:
+    """Only the writer's running node knows whether an asset is shared."""
+    from comity.node.client import NodeError, share_client
+
+    with suppress(NodeError, ConfigError):
+        shares = (share for share in share_client.shares(hand.reader()) if share.asset == asset)
+        if any(to in ("*", recipient.member) for share in shares for recipient in share.recipients):
+            return "the steps of the share's recipients can fetch the asset"
+        if member_of(asset) == hand.config().member:
+            return "the next run that materializes or reads the asset writes the copy"
+    return "its writer may now share or publish the asset"
 
 
 @command(
@@ -287,7 +298,7 @@ def _deliver_each(
     if problem:
         lines = [f"Signed {ids[0]}", f"It changes nothing: {problem}."]
     elif verb == "Approved" and not missing:
-        lines.append(f"  {until_copied(asset)}")
+        lines += sorted({f"  {until_copied(asset, is_shared=row.get('shared', False))}" for row in rows})
     value = done[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
     value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
     show_lines(value, at.as_json, *lines)

@@ -32,7 +32,8 @@ def show_result(
     """Show a result that waits: its columns, first rows, smallest groups, and changes since the last approved version.
 
     Only a person of the writer's organization who may approve the result gets its rows. The node records each look.
-    It reads the file from a folder that `data` in the section `agents` of node.toml names.
+    It reads the file from a folder that `data` in the section `results` of node.toml names, or from its own
+    files if the asset is shared.
     """
     import msgspec
 

@@ -78,4 +78,6 @@ def what_next(row: ReleaseEntry) -> str:
     reason = row.get("reason")
     if row["state"] == "waiting":
         return reason or ""
-    return f"{reason}. {making_again(row['asset'], row['state'])}" if reason else until_copied(row["asset"])
+    if reason:
+        return f"{reason}. {making_again(row['asset'], row['state'])}"
+    return until_copied(row["asset"], is_shared=row.get("shared", False))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
 from comity.attestation.judgement.owners import was_member
-from comity.attestation.machines.releasing import copy_record_id, release_needs
+from comity.attestation.machines.releasing import has_left_for, release_needs
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.coalitions import certificate_end
@@ -241,7 +241,7 @@ def _is_released(version: Version, region: CoalitionCore, above: CoalitionCore) 
     """Whether a region lets all members above have a version. Otherwise its releases must hold for results, too."""
     record, governance, now = version.records[region], governance_in(region), region.clock.now()
     return not any(bundle.policy.releases for bundle in governance.bundles) or all(
-        copy_record_id(above.holdings, version.records[above], member)
+        has_left_for(above.holdings, version.records[above], member)
         # A version that was approved by itself can still be declined or outdated.
         or not (
             (lacks := release_needs(region.holdings, governance, record, member, now)) or lacks.each_version

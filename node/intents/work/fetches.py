@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.machines.releasing import copy_record_id, release
+from comity.attestation.machines.releasing import first_fetch, has_fetched
 from comity.node.clearance.clearing import Cleared
 from comity.node.clearance.request import HeldPermit, Request, permits_of
 from comity.node.client.problems import Refused, id_in_form
@@ -84,9 +84,9 @@ def _record(cleared: Cleared[Literal["fetch"]]) -> None:
     versions = [version for _, version in request.versions if version.id not in recorded]
     if not versions:
         return
-    uncopied = [version for version in versions if copy_record_id(core.holdings, version, member) is None]
+    uncopied = [version for version in versions if not has_fetched(core.holdings, version, member)]
     copies = [
-        release(core.identity.author, version, member, core.clock.now(), through_node=True)
+        first_fetch(core.holdings, core.identity.author, version, member, permit.id, core.clock.now())
         for version in uncopied
     ]
     if core.publish(copies, _owners_of(core, uncopied)).rejected:

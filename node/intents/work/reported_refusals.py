@@ -111,6 +111,13 @@ def note_held_back(core: CoalitionCore, version: VerifiedRecord[Actuation], reci
         del held_back[next(iter(held_back))]
 
 
+def forget_recipients(core: CoalitionCore, asset: str, recipients: set[str]) -> None:
+    """Forget that some members were refused an asset. After the end of a share, no copy is due for them."""
+    for (refused, _), members in core.coalitions.held_back.items():
+        if refused == asset:
+            members.difference_update(recipients)
+
+
 def forget_copies(core: CoalitionCore, version: VerifiedRecord[Actuation], recipient: str) -> None:
     """Forget why partners got no copy of an asset, once the last of them gets one."""
     waiting = core.coalitions.held_back.get((version.body.asset, version.body.partition), set())

@@ -30,7 +30,7 @@ from comity.node.home.home import Home
 from comity.node.home.share_notes import write_shares
 from comity.node.home.shared_files import SharedFiles, Upload, Wanted
 from comity.node.intents.work.copies import releasable_to
-from comity.node.intents.work.reported_refusals import note_held_back
+from comity.node.intents.work.reported_refusals import forget_recipients, note_held_back
 from comity.node.messages.escaping import named
 from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import is_in_engine
@@ -61,6 +61,7 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
             text = f"{named(form.asset)} is not shared with {whom}"
             raise Refused("not_found", text, 404, "`comity share` lists the shares")
         recipients -= stopped
+        forget_recipients(core, asset, stopped)
     else:
         recipients |= _partners_named(core, form.to)
         _require_shareable(core, asset)

@@ -1,4 +1,4 @@
-// The uses of a data set, the copies that partners got, and the data sets that were made from it.
+// The uses of a data set, the copies and tables that partners got, and the data sets that were made from it.
 
 import { codeName, el, grouped, list, time } from "./dom.js";
 import { row, subject } from "./sentence.js";
@@ -15,6 +15,7 @@ export async function uses(rest) {
   const said = await get("/api/uses", { name, days });
   const own = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const periods = PERIODS.map(([count, words]) => [count === Number(days) ? el("strong", {}, words) : el("a", { href: usesOf(name, count), id: `days-${count}` }, words), " "]);
+  const [copies, fetches] = [false, true].map((fetched) => [...grouped(said.copies.filter((copy) => copy.fetched === fetched), (copy) => copy.to)]);
   const more = (count) => (count ? el("p", {}, `${count} more are not listed.`) : null);
   return {
     title: "Uses",
@@ -25,8 +26,10 @@ export async function uses(rest) {
       said.uses.length ? null : el("p", { class: "lead" }, "Your node knows no use in this time."),
       list(said.uses.map((each) => used(each, own)), { id: "uses" }),
       more(said.uses_more),
-      said.copies.length ? el("h2", {}, "Copies for partners") : null,
-      list([...grouped(said.copies, (each) => each.to)].map(copied), { id: "copies" }),
+      copies.length ? el("h2", {}, "Copies for partners") : null,
+      list(copies.map(copied), { id: "copies" }),
+      fetches.length ? el("h2", {}, "Tables that partners fetched") : null,
+      list(fetches.map(copied), { id: "fetches" }),
       more(said.copies_more),
       said.looks.length ? el("h2", {}, "People who viewed its rows") : null,
       list(said.looks.map((look) => [subject(look.who), ` looked at version ${look.generation}`, look.partition ? [" of the partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: "looks" }),
@@ -53,10 +56,11 @@ function used(each, own) {
   ];
 }
 
-/** A partner, and its copies, the newest first. */
+/** A partner, and its copies or its fetches, the newest first. */
 function copied([member, copies]) {
   const [last] = copies;
   const part = last.partition ? [" of the partition ", codeName(last.partition)] : null;
-  const count = copies.length === 1 ? "a copy of" : `${copies.length} copies, the last of`;
-  return [`${member === "*" ? "Every organization" : member} got ${count} version ${last.generation}`, part, ", ", time(last.at), last.approved_by.length ? [", approved by ", row(last.approved_by.map((each) => subject(each)))] : null];
+  const [got, one, several] = last.fetched ? ["was given", "the table", "tables"] : ["got", "a copy", "copies"];
+  const count = copies.length === 1 ? `${one} of` : `${copies.length} ${several}, the last of`;
+  return [`${member === "*" ? "Every organization" : member} ${got} ${count} version ${last.generation}`, part, ", ", time(last.at), last.approved_by.length ? [", approved by ", row(last.approved_by.map((each) => subject(each)))] : null];
 }

@@ -1,0 +1,194 @@
+"""Shares in `comity uses`, the report, `why` and `release`: a fetch is shown as a fetch, and no copy is ever due."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+import comity
+from agents import Holder
+from audited import rows_of
+from comity.attestation.machines.releasing import APPROVALS_NAMED_MAX, is_through_node, version_agreement
+from comity.node.home.home import Home
+from comity.node.signing.hand import now
+from comity.protocol.writing.body_decoding import decode_body
+from command_line import comity as command
+from houses import hand_of
+from moved_clock import MovedClock
+from scripted import make
+from sealed_study import CLEAR, EACH_VERSION, MARKER, SEALED, table
+from shared_study import shared_study
+from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on
+
+pytestmark = pytest.mark.slow_file
+RELEASE = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+
+
+def copy_records(study):
+    bodies = map(decode_body, study.north.records("study", "observation"))
+    return [body.parameters for body in bodies if is_through_node(body)]
+
+
+def report(study, name, *words):
+    """The rows about copies, and the page, of a report that verifies."""
+    folder = study.here.place / name
+    study.north.says("audit", "--out", folder, *words)
+    command("verify", folder)
+    return [row for row in rows_of(folder) if not row["asked_at"]], (folder / "report.html").read_text()
+
+
+def assert_no_copy_is_due(*texts):
+    for words in ("sensor", "copy_approved", "next run", "nothing holds it back", "Remove the copy"):
+        assert words not in " ".join(" ".join(texts).split())
+
+
+@pytest.mark.quick
+def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatch):
+    study, clock = shared_study(here), MovedClock(monkeypatch)
+    study.release(1)
+    study.read()
+    study.release(2)
+    study.read()
+    first = study.north.comity("uses", "released")["copies"][0]["at"]
+    clock.second = 100
+    study.read()
+
+    uses = study.north.comity("uses", "released")
+    copies = [(copy["to"], copy["generation"], copy["fetched"]) for copy in uses["copies"]]
+    assert (copies, uses["keys"]) == ([(INSTITUTE, 2, True), (INSTITUTE, 1, True)], [])
+    assert uses["copies"][0]["at"] >= first + 100
+    assert len(copy_records(study)) == 2
+    text = study.north.says("uses", "released")
+    assert f"{INSTITUTE} was given the tables of 2 versions" in text
+    assert "keys" not in text
+    assert "got copies" not in text
+
+
+def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here):
+    study = shared_study(here, CLEAR + EACH_VERSION)
+    officer, north = study.officer(), study.north
+    study.release(1)
+    approved = officer("approve", "released", "--yes")
+    assert "can fetch it" in approved
+    eventually(lambda: copy_records(study))
+    assert_no_copy_is_due(approved, north.says("why", "released"), north.says("release", "list"))
+    assert north.comity("uses", "released")["copies"] == []
+    assert "nobody can take it back" not in north.says("release", "show", "released")
+    rows, page = report(study, "before", "--template", "gdpr-30")
+    assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
+    assert "Rows of copies to other organizations: 0." in page
+    assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" not in page
+
+    for _ in range(2):
+        study.read()
+    assert sorted("permit" in record for record in copy_records(study)) == [False, True]
+    (copy,) = north.comity("uses", "released")["copies"]
+    assert (copy["fetched"], len(copy["approved_by"])) == (True, 1)
+    assert "nobody can take it back" in north.says("release", "show", "released")
+    rows, page = report(study, "after", "--template", "gdpr-30")
+    (row,) = (row for row in rows if row["outcome"] == "copied")
+    assert (row["recipient"], row["classes_left"], len(row["approved_by"])) == (INSTITUTE, ["health"], 1)
+    assert f"The node of {NORTH} gave the table {NORTH}/released to a step of {INSTITUTE}." in row["text"]
+    assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" in page
+
+
+def test_a_result_is_fetched_again_after_its_approval_has_ended(here, monkeypatch):
+    """The ids of records are random, so several partitions try both orders of the release and the fetch."""
+    study, clock = shared_study(here, CLEAR + EACH_VERSION), MovedClock(monkeypatch)
+    keys = list("abcdefgh")
+    outputs = [comity.Asset("released", partition=key) for key in keys]
+    with comity.step(outputs=outputs, **study.of(study.north)) as step:
+        for key in keys:
+            step.write("released", table(), partition=key)
+    study.officer()("approve", "released", "--yes", "--days", "1")
+    eventually(lambda: len(study.institute.bridge.partner_assets()) == len(keys))
+    clock.second = 2 * 86_400
+    for _ in range(2):
+        with study.reading(*(comity.Asset(f"{NORTH}/released", partition=key) for key in keys)) as step:
+            step.write("pooled", step.read(f"{NORTH}/released"))
+
+
+def test_a_result_with_the_most_approvals_is_fetched(here):
+    study = shared_study(here, CLEAR + EACH_VERSION)
+    study.release(1)
+    (row,) = study.north.comity("release", "list")
+    # All approvals arrive while the node has no file to release.
+    folder = (study.north.home / "shared").rename(here.place / "away")
+    sign_approvals(study, row, APPROVALS_NAMED_MAX)
+    folder.rename(study.north.home / "shared")
+    here.restart(study.north)
+    here.until_all(study.institute, "study")
+    eventually(study.institute.bridge.partner_assets)
+    assert study.read().equals(table(1))
+    assert [len(record) for record in copy_records(study)] == [16, 16]
+
+
+def sign_approvals(study, row, count):
+    held = Holder.new(study.north, "person").issue(
+        "--class", "officer", "--action", "approve", "--asset", "*/**"
+    )
+    hand = hand_of(Home(study.north.home).coalitions()[0])
+    author = hand.holder(held.key, hand.credential(held.credential))
+    version, digest = bytes.fromhex(row["version"]), bytes.fromhex(row["digest"])
+    for number in range(count):
+        hand.deliver(
+            version_agreement(author, version, digest, INSTITUTE, now() + 3_600 + number, now()), None
+        )
+
+
+def test_a_withdrawal_names_the_recipient_and_no_copy_to_delete(here):
+    obliges = '@obliges("without_listed(column=name, list=drafts/no, within_days=0)")'
+    study = shared_study(here, rules=on("released", f'@mode("restrict") @reason("no") {obliges}'))
+    people = comity.Asset("drafts/no", subject="name")
+    make(people, pd.DataFrame({"name": ["Bo"]}), **study.of(study.north))
+    study.release()
+    study.read()
+    make(people, pd.DataFrame({"name": ["Bo", MARKER]}), **study.of(study.north))
+    eventually(lambda: study.kept() == [])
+
+    old = eventually(lambda: study.north.comity("uses", "released", "--made")["out_of_date"])[0]
+    assert (old["asset"], old["had"], old["copied"]) == (f"{NORTH}/released", [INSTITUTE, NORTH], 0)
+    _, page = report(study, "report", "--outcome", "copied")
+    assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>none known</td>" in page
+
+
+def test_no_copy_of_a_shared_asset_is_due_or_to_be_removed(here):
+    study = shared_study(here, CLEAR + RELEASE, "", here.member(SOUTH))
+    north = study.north
+    study.release()
+    approved = study.officer()("approve", "released", "--to", INSTITUTE)
+    assert "can fetch the asset" in approved
+    assert_no_copy_is_due(approved, north.says("why", "released"), north.says("waiting"))
+
+    study.read()
+    site = here.site("stricter", CLEAR + RELEASE.replace('"*"', f'"{SOUTH}"'))
+    text = north.says("policy", "publish", site / "policy.toml", "--out", site / "epoch.toml")
+    assert_no_copy_is_due(text)
+
+
+def test_a_stopped_share_leaves_no_copy_due(here):
+    study = shared_study(here, CLEAR + RELEASE)
+    study.release()
+    study.north.comity("share", "released", "--stop")
+    study.officer()("approve", "released", "--to", INSTITUTE)
+    assert_no_copy_is_due(study.north.says("why", "released"))
+
+
+@pytest.mark.parametrize("text", [CLEAR, SEALED], ids=["clear", "sealed"])
+def test_an_officer_sees_older_results_and_their_difference_from_the_nodes_files(here, text):
+    """The node's settings name no store."""
+    study = shared_study(here, text + EACH_VERSION, agents_data=(), agents_results="")
+    backup(study.north)
+    officer = study.officer()
+    study.release(101)
+    officer("approve", "released", "--yes")
+    eventually(lambda: copy_records(study))
+    older, _ = study.release(202), study.release(303)
+
+    rows, changes = officer("show", older).split("Changes since the last approved version")
+    assert "202" in rows.partition("First rows")[2]
+    assert "202" in changes
+    (path,) = (study.north.home / "shared").rglob("2-*")
+    path.write_bytes(next((study.north.home / "shared").rglob("3-*")).read_bytes())
+    with pytest.raises(AssertionError, match="no readable file"):
+        officer("show", older)
