@@ -154,6 +154,8 @@ async def fetch(at: At, form: RangeForm) -> Response:
         answer = await _from_writer(service, writer, msgspec.structs.replace(ask, records=records))
     if isinstance(answer, bytes):
         return Response(answer, media_type=BYTES)
+    if answer.code == "permit_expired":
+        await at.service.call(fetches.ask_again, held)
     if answer.code in _NOT_READY:
         raise Refused(WRITER_OFFLINE, f"the node of {writer} is not ready", 503)
     code = answer.code if answer.code in _WRITERS_CODES else "fetch_refused"

@@ -9,7 +9,6 @@ import polars as pl
 import pyarrow as pa
 import pytest
 from dagster_duckdb_pandas import DuckDBPandasIOManager
-from dagster_polars import PolarsParquetIOManager
 
 from comity.dagster_bridge import (
     GovernedDuckDBIOManager,
@@ -80,7 +79,10 @@ def test_a_table_of_any_io_manager_is_read_without_one(here, tmp_path):
 )
 def test_each_kind_of_table_travels(here, value, tmp_path):
     study, is_polars = shared_study(here), isinstance(value(), (pl.DataFrame, pl.LazyFrame))
-    manager = (PolarsParquetIOManager if is_polars else dg.FilesystemIOManager)(base_dir=str(tmp_path))
+    kind = (
+        pytest.importorskip("dagster_polars").PolarsParquetIOManager if is_polars else dg.FilesystemIOManager
+    )
+    manager = kind(base_dir=str(tmp_path))
     released = dg.asset(name="released", dagster_type=dg.PythonObjectDagsterType(type(value())))(value)
     result = run(study.north, released, resources={"io_manager": manager})
     assert "comity/not_copied" not in materialized(result)["released"]

@@ -149,9 +149,19 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
         raise Refused("form_invalid", "offset: it is out of range", 422)
     ids = tuple(id_in_form(version, "versions") for version in form.versions)
     permits = _permits(core, id_in_form(form.intent, "intent"))
-    permitted_reads.clear_or_renew(Request("own_key", core, permits=permits))
+    if not form.offset:
+        # The writer clears each range. This node also knows the step's permits in other coalitions.
+        permitted_reads.clear_or_renew(Request("own_key", core, permits=permits))
     for held in permits:
         version = held.core.holdings.get(ids[0], Actuation)
         if version is not None:
             return FileRequest(held, version.member, AskFiles(held.permit.id, ids, form.offset))
     raise Refused("not_found", "no coalition of the step has such a version", 404)
+
+
+def ask_again(lapsed: HeldPermit) -> None:
+    """Ask the members again, because a writer has refused a permit as lapsed. Its clock may be ahead of this node's."""
+    tracked = lapsed.core.requester.tracked(lapsed.intent.id)
+    standing = tracked.standing_permit if tracked is not None else None
+    if standing is not None and standing.id == lapsed.permit.id:
+        lapsed.core.ask_again(lapsed.intent.id)
