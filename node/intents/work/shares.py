@@ -198,6 +198,9 @@ def settle(core: CoalitionCore, files: SharedFiles, asset: str, partitions: Iter
     if core.coalitions.out:
         # A coalition that is out may share the asset, or hold a result back.
         return []
+    if any(coalition.holdings.governance() is None for coalition in core.coalitions.present()):
+        # The policies of a new epoch are on their way. All files are settled when they arrive.
+        return []
     may_wait = any(has_results(coalition.holdings) for coalition in core.coalitions)
     for partition in partitions:
         kept: list[VersionRecord] = []
