@@ -25,7 +25,7 @@ from dbt_locations import fork_dbt
 from following.deployment import STUDY
 from following.operations import STATEMENTS, TABLES, Operations
 from following.oracle import PEOPLE, SPELLINGS, Rules, told
-from following.stores import WAYS
+from following.stores import SHARED, WAYS
 from houses import short_folder
 
 pytestmark = [
@@ -110,6 +110,9 @@ WITH_COPIES = [
     st.tuples(new_rules, fails, make_files, changes, returns, retry, do("partner_reads")),
     st.tuples(fails, make_files, do("back_up"), new_list, do("restore"), returns, retry, do("settle"), retry),
     st.tuples(approving, do("withdraw_approval"), make_files, do("approve"), changes, retry, make_files),
+    st.sampled_from(SHARED).flatmap(
+        lambda name: st.tuples(do("make", st.just(name)), changes, do("fetch", st.just(name)))
+    ),
 ]
 IN_LINES = Rules(email="rule", pseudonym="name", lines=True)
 CLOSED = Rules(closed="careful")
@@ -136,6 +139,12 @@ EXPORTS = [
 """Closed exports in each way, with a list of persons, a kill, an agent, a preview and a restore."""
 RENAMING = [("make", name) for name in ("renamed", "renamed_theirs", "renamed_before", "script_renamed")]
 POOLING = [("change_rules", Rules(pseudonym="name", listed=True, agents=True)), ("pool",)]
+SHARING = [
+    ("change_rules", Rules(email="rule", pseudonym="name", listed=True)),
+    *(step for name in SHARED[1:] for step in (("make", name), ("fetch", name, True))),
+    ("back_up",),
+]
+"""Each kind of store gives the node its file, under rules that withhold a column, ids and a person."""
 LATE_COPIES = [
     *(
         step
@@ -154,12 +163,15 @@ LATE_COPIES = [
             ("change_rules", change) if change else ("invalidate",),
             ("exchange_returns",),
             ("retry", "script"),
+            ("fetch", "files"),
         )
     ),
     ("change_rules", Rules(approval=True)),
     ("make", "files"),
+    ("fetch", "files"),
     ("approve",),
     ("retry", "script", True),
+    ("fetch", "files", True),
 ]
 """One deployment with a study begins with each way in which a copy can be late."""
 IN_ENGINES = [
@@ -204,7 +216,7 @@ class Clinic(RuleBasedStateMachine):
             if done
             else [*IN_ENGINES, *EXPORTS]
             if coalitions == 1
-            else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *LATE_COPIES]
+            else [("change_list", {0}, "as it is"), *RENAMING, *POOLING, *SHARING, *LATE_COPIES]
         )
         self.stack.callback(self.operations.at.close)
 
@@ -255,6 +267,7 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     assert not findings, told(findings)
     assert done.total() > 10
     assert done["end"]
+    assert coalitions == 1 or min(done["fetch"], done["shared file"]) >= len(SHARED)
     assert (
         done["pool"] == done["seal"] == done["carry"] == done["withdraw crossing"] == coalitions - 1
         or thorough

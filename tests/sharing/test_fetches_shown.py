@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import pandas as pd
 import pytest
+import trio
 
 import comity
 from agents import Holder
 from audited import rows_of
 from comity.attestation.machines.releasing import APPROVALS_NAMED_MAX, is_through_node, version_agreement
+from comity.node.api.context import in_turns
+from comity.node.core.service import Service
 from comity.node.home.home import Home
+from comity.node.page.overview import Overview
 from comity.node.signing.hand import now
 from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity as command
@@ -35,6 +39,26 @@ def report(study, name, *words):
     study.north.says("audit", "--out", folder, *words)
     command("verify", folder)
     return [row for row in rows_of(folder) if not row["asked_at"]], (folder / "report.html").read_text()
+
+
+@pytest.fixture
+def exits(here, monkeypatch):
+    """Returns the recipients of copies on the clinic's first page."""
+    begin, services = Service.__init__, {}
+
+    def begun(service, core, runner):
+        begin(service, core, runner)
+        services[core.identity.member] = service
+
+    def listed():
+        service = services[NORTH]
+        answer = trio.from_thread.run(
+            in_turns, service, Overview().read(service.core), trio_token=here._token
+        )
+        return [way["to"] for way in answer["left"] if way["how"] == "copy"]
+
+    monkeypatch.setattr(Service, "__init__", begun)
+    return listed
 
 
 def assert_no_copy_is_due(*texts):
@@ -64,7 +88,7 @@ def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatc
     assert "got copies" not in text
 
 
-def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here):
+def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits):
     study = shared_study(here, CLEAR + EACH_VERSION)
     officer, north = study.officer(), study.north
     study.release(1)
@@ -72,7 +96,7 @@ def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here):
     assert "can fetch it" in approved
     eventually(lambda: copy_records(study))
     assert_no_copy_is_due(approved, north.says("why", "released"), north.says("release", "list"))
-    assert north.comity("uses", "released")["copies"] == []
+    assert north.comity("uses", "released")["copies"] == exits() == []
     assert "nobody can take it back" not in north.says("release", "show", "released")
     rows, page = report(study, "before", "--template", "gdpr-30")
     assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
@@ -83,7 +107,7 @@ def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here):
         study.read()
     assert sorted("permit" in record for record in copy_records(study)) == [False, True]
     (copy,) = north.comity("uses", "released")["copies"]
-    assert (copy["fetched"], len(copy["approved_by"])) == (True, 1)
+    assert (copy["fetched"], len(copy["approved_by"]), exits()) == (True, 1, [INSTITUTE])
     assert "nobody can take it back" in north.says("release", "show", "released")
     rows, page = report(study, "after", "--template", "gdpr-30")
     (row,) = (row for row in rows if row["outcome"] == "copied")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +16,9 @@ def text_of(file: Path) -> str:
     data = file.read_bytes()
     parts = [unquote(str(file)), data]
     if data.startswith(b"PAR1"):
-        parts.append(pq.ParquetFile(file).read().to_pylist())
+        # A node keeps a shared file with its salt at the end.
+        table = data[:-32] if data[:-32].endswith(b"PAR1") else data
+        parts.append(pq.ParquetFile(io.BytesIO(table)).read().to_pylist())
     # The last bytes of Avro end each block, and two numbers of some bytes begin it.
     for block in data.split(data[-16:])[1:] if data.startswith(b"Obj\x01") else ():
         for start in range(2, 8):

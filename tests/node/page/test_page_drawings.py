@@ -22,6 +22,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 HOSTILE = '<img src=x onerror="document.title=1">'
 
 
+def as_fetch(route: Route) -> None:
+    uses = route.fetch().json()
+    route.fulfill(json=uses | {"copies": [row | {"fetched": True} for row in uses["copies"]]})
+
+
 async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
     north, south = houses[NORTH], houses[SOUTH]
     sidecar = await released(north)
@@ -82,6 +87,13 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         return page.locator("#copies li").inner_text()
 
     assert f"{NORTH} got a copy of version 1, " in await screen.do(copied)
+
+    def fetched(page: Page) -> str:
+        page.route("**/api/uses*", as_fetch)
+        page.evaluate("location.hash = '#/uses/365/plain/a'")
+        return page.locator("#fetches li").inner_text()
+
+    assert f"{NORTH} was given the table of version 1, " in await screen.do(fetched)
     assert screen.errors == []
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import shutil
+import tarfile
 from base64 import b64decode
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 from deltalake import DeltaTable
@@ -16,7 +18,7 @@ from command_line import comity
 from file_contents import holding, text_of
 from following.deployment import OWN, STUDY, Deployment, Run
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
-from following.stores import WAYS, in_current_files, rows_at, stored, strays
+from following.stores import SHARED, WAYS, in_current_files, rows_at, stored, strays
 from older_stores import sql
 from studies import eventually
 from warehouses import warehouse_of
@@ -58,12 +60,15 @@ class Operations:
         )
         self.copy, self.last_copy = place / "copies/clinic.example/out/files.parquet", b""
         self.is_exchange_down, self.approval, self.officer = False, "", ()
+        self.shared_files = set()
 
     def begin(self):
         """The first pseudonym comes before the first backup, as the manual advises."""
         self.at.found(self.oracle.own)
         run = self.at.materialize("withdrawals", "people", given=self.given)
         assert run.success, run.said
+        for name in SHARED if STUDY in self.at.coalitions else ():
+            self.at.comity("share", f"out/{name}", "--coalition", STUDY)
         self.make("files")
         self.make("csv")
         if STUDY in self.at.coalitions:
@@ -74,9 +79,10 @@ class Operations:
         self.oracle.trail.append(f"{name}{arguments!r}")
         getattr(self, name)(*arguments)
         self._watch_copy()
+        self._watch_shared()
         log = self.at.news()
         self.oracle.no_marker(log, Rules("rule", "name", listed=True), "the node's log")
-        self.oracle.expect("Traceback" not in log, "a defect is logged", "the node's log", log[-1500:])
+        self.oracle.expect("Traceback" not in log, "a defect is logged", "the node's log", _defect(log))
 
     # Making assets
 
@@ -90,6 +96,7 @@ class Operations:
         with self.at.killed(kill_after) if kill_after else nullcontext() as victims:
             run = self._run(name, victims)
         self._watch_copy()
+        self._watch_shared()
         rows, rules = stored(self.place, name), oracle.outgoing
         new = [row for row in rows if str(row.get("batch")) == str(self.given["batch"])]
         if way.by == "dbt" and (run.success or rows != before):
@@ -194,6 +201,37 @@ class Operations:
             copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
             self.oracle.same_rows(stored(self.place, "pooled"), copy, Rules(), "the partner's table")
 
+    # Shares
+
+    def _shared_texts(self, but=frozenset()):
+        """The text of each whole file that the clinic's node keeps. The node may delete one meanwhile."""
+        texts = {}
+        for path in set((self.place / "clinic/shared").glob("*/*/*")) - but:
+            with suppress(FileNotFoundError):
+                texts[path] = str(path.read_bytes()) if path.suffix == ".part" else text_of(path)
+        return texts
+
+    def _watch_shared(self):
+        """A file that the node gets keeps to the rules under which it is made."""
+        for path, text in self._shared_texts(self.shared_files).items():
+            self.oracle.no_marker(text, self.oracle.outgoing, "the node's shared files")
+            self.shared_files.add(path)
+            self.done["shared file"] += "zq" in text
+
+    def fetch(self, name, is_current=False):  # noqa: FBT002  operations have no keywords
+        """The institute's step fetches a table. If nothing has changed since it was made, the step has to get it."""
+        rows, place = [], f"a fetch of out/{name}"
+        run = self.at.program("fetch", name, rows, member="institute")
+        if rows:
+            self.oracle.may_arrive(rows, place)
+        self.oracle.no_marker(run.said, Rules("rule", "name", listed=True), f"the log of {place}")
+        if is_current:
+            self.oracle.expect(run.success, "plain work fails", place, _why(run.said))
+            notes = [Counter(row["note"] for row in table) for table in (rows, stored(self.place, name))]
+            self.oracle.expect(notes[0] == notes[1], "rows are lost or changed", place, rows)
+        self.done["fetch"] += bool(rows)
+        return rows
+
     # Copies
 
     def _copies_go(self):
@@ -271,6 +309,8 @@ class Operations:
             self.make("files")
             self.at.sensor_looks()
             oracle.expect(rows_at(copy) == before, "a version leaves unapproved", "out/files")
+            batches = {row["batch"] for row in self.fetch("files")}
+            oracle.expect(self.given["batch"] not in batches, "a version leaves unapproved", "a fetch")
             if withdraws:
                 run = self.at.materialize("pooled", member="institute")
                 oracle.expect(run.success, "a waiting version stops its readers", "pooled", _why(run.said))
@@ -304,6 +344,11 @@ class Operations:
             at.execute(1_000),
             at.materialize("pooled", member="institute"),
         ]
+        oracle.expect(marker in str(self.fetch("csv")), "plain work fails", "a fetch of a sealed table")
+        oracle.expect(
+            not holding(self.place / "clinic/shared", marker), "a sealed value is on a disk", "a share"
+        )
+        self.back_up()
         at.json("agent", "resume", "a1")
         said = at.agent.call("make", sql="SELECT pid, note FROM people", asset="out/made")
         oracle.expect(said["outcome"] in ANSWERED, "plain work fails", "an agent's sealed table", said)
@@ -397,6 +442,9 @@ class Operations:
         self.at.sensor_looks()
         copy = self.place / "copies/clinic.example/out/files.parquet"
         oracle.expect(not copy.exists(), "a copy that is out of date stays", "the exchange")
+        oracle.expect(not self.fetch("files"), "a withdrawn person is let out", "a fetch")
+        digest = hashlib.sha256(own.read_bytes()).hexdigest()
+        eventually(lambda: not any((self.place / "clinic/shared").glob(f"*/*/*-{digest}")))
         oracle.expect(own.exists(), "own data are deleted without the operator", "out/files")
         self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
         oracle.expect(not own.exists(), "an own file that is out of date stays", "out/files")
@@ -514,6 +562,13 @@ class Operations:
         file = self.place / f"{next(self.at.numbers)}.backup"
         self.at.comity("node", "backup", file)
         self.backup = (file, self.oracle.own, self.approval)
+        with tarfile.open(file) as archive:
+            parts = {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
+        tables = [name for name, data in parts.items() if name.startswith("shared/") or data[:4] == b"PAR1"]
+        # A site keeps the keys of withheld groups with the figures of an answer.
+        others = {name: data for name, data in parts.items() if not name.endswith(".figures")}
+        tables += (name for name, data in others.items() if b"zq@example" in data or b"note0zq" in data)
+        self.oracle.expect(not tables, "a table is in a backup", "a backup", tables)
 
     def restore(self):
         """Withdrawals and suspensions stay in force. The own rules are those of the backup, as `restore` says."""
@@ -652,6 +707,11 @@ class Operations:
         reported = Counter(row["asset"] for row in rows)
         missing = reported - counted
         self.oracle.expect(not missing, "uses and audit disagree", "people", (reported, counted))
+
+
+def _defect(log):
+    """The end of the first line with a traceback."""
+    return next((line[-1500:] for line in log.splitlines() if "Traceback" in line), "")
 
 
 def _why(output):

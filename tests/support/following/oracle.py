@@ -120,9 +120,9 @@ class Oracle:
             found = sorted(value for value in values if value.lower() in text)
             self.expect(not found, f"{kind} is let out", place, found)
 
-    def may_arrive(self, rows):
+    def may_arrive(self, rows, place="a copy that arrives"):
         """A copy that arrives now keeps to the rules of now, whenever its version was made."""
-        rules, place = self.outgoing, "a copy that arrives"
+        rules = self.outgoing
         self.no_marker(rows, replace(rules, listed=False), place)
         self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", place, rows)
         for batch in {row["batch"] for row in rows}:

@@ -74,6 +74,14 @@ def count(place, source):
         step.write("counted", pd.DataFrame({"n": [len(step.read(source))]}))
 
 
+def fetch(place, name, rows):
+    """The institute reads a shared table without any location, and shows what it got."""
+    source, output = f"clinic.example/out/{name}", comity.Asset("up/fetched", columns=["n"])
+    with comity.step(inputs=[source], outputs=[output], store=place / "pooled", wait_max_s=3.0) as step:
+        rows += step.read(source).to_dict("records")
+        step.write(output.name, pd.DataFrame({"n": [len(rows)]}))
+
+
 def publish(place):
     """The institute's own table."""
     store = comity.Files(place / "pooled", exchange=place / "copies", publish=["up/source"])

@@ -84,6 +84,8 @@ WAYS = {
 }
 if os.environ.get("COMITY_THOROUGH") == "1":
     WAYS["spark"] = Way("spark/spark", may_refuse=True)
+SHARED = ("files", "csv", "arrow", "pickled", "renamed_theirs", "script_saved", "script_file")
+"""The ways whose assets the clinic shares from node to node in a study."""
 OTHERS = {"people": "own/people.parquet", "made": "own/out/made.parquet", "pooled": "pooled/pooled.parquet"}
 
 
