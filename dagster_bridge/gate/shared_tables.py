@@ -120,7 +120,8 @@ def shared_tables(
     if is_spark(type(value)):
         return value, {}
     table, value = read_twice(value)
-    if isinstance(table, Mapping) and any(partitions):
+    is_by_partition = isinstance(table, Mapping) and any(partitions)
+    if is_by_partition:
         parts = cast("Mapping[object, object]", table)
         return value, {str(partition): part for partition, part in parts.items() if gives_table(part)}
     if not gives_table(table):

@@ -98,7 +98,8 @@ class ShareService:
     async def follow(self, service: Service) -> None:
         """Keep the files of all coalitions in line with the records, until cancelled."""
         LANE.set(self)
-        all_at, changes = trio.current_time(), list[trio.Event]()
+        all_at = trio.current_time()
+        changes: list[trio.Event] = []
         while True:
             if trio.current_time() >= all_at or any(change.is_set() for change in changes):
                 changes = [other.governance_changed() for other in service.all()]

@@ -88,8 +88,12 @@ def decided(
 def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> StepAnswer:
     """A permit for a step whose inputs have newer versions than its last one names. Raises: StepError: it gets none."""
     began = client.clock()
+
+    def tell(_: StepAnswer, needs: str, left_s: float) -> None:
+        client.warn(f"step {form.step} waits {left_s:.0f} s at most for {needs}")
+
     try:
-        answer = decided(client, form, wait_max_s, lambda *_: None)
+        answer = decided(client, form, wait_max_s, tell)
     except NodeError as exc:
         raise not_asked(form.step, exc) from exc
     if answer.outcome not in PERMITTED:
