@@ -120,8 +120,7 @@ def shared_tables(
     if is_spark(type(value)):
         return value, {}
     table, value = read_twice(value)
-    is_by_partition = isinstance(table, Mapping) and any(partitions)
-    if is_by_partition:
+    if issubclass(type(table), Mapping) and any(partitions):
         parts = cast("Mapping[object, object]", table)
         return value, {str(partition): part for partition, part in parts.items() if gives_table(part)}
     if not gives_table(table):

@@ -6,7 +6,8 @@ Disks are read and written in threads of their own, and decisions get their turn
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -24,7 +25,7 @@ from comity.node.facts.shares import sharing_coalitions
 from comity.node.home.shared_files import SharedFiles, Wanted, read_range
 from comity.node.intents.work import fetches, shares
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.errors import DecodeError
+from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.file_ranges import AskFiles, FileRange
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -103,10 +104,10 @@ class ShareService:
         while True:
             if trio.current_time() >= all_at or any(change.is_set() for change in changes):
                 changes = [other.governance_changed() for other in service.all()]
-                await service.unharmed("this node", partial(self._settle_all, service))
+                await _guarded(service, partial(self._settle_all, service))
                 all_at = trio.current_time() + ALL_EVERY_S
             if any(other.core.reported for other in service.all()):
-                await service.unharmed("this node", partial(self._settle_reported, service))
+                await _guarded(service, partial(self._settle_reported, service))
             await trio.sleep(LOOK_EVERY_S)
 
     async def _settle_all(self, service: Service) -> None:
@@ -119,6 +120,12 @@ class ShareService:
         while any(other.core.reported for other in service.all()):
             for asset, partitions in (await service.call(_take_reported, service.core)).items():
                 await self.settle(service, asset, partitions)
+
+
+async def _guarded(service: Service, work: Callable[[], Awaitable[None]]) -> None:
+    """After a store has failed, its service restarts the node without that coalition. This task must not end it."""
+    with suppress(StoreError):
+        await service.unharmed("this node", work)
 
 
 def _take_reported(core: CoalitionCore) -> Mapping[str, set[str]]:
