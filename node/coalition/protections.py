@@ -15,7 +15,7 @@ from typing import Final
 from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
-from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
 from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
@@ -336,9 +336,7 @@ class Comparison:
             phrases += Protections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append("seal it")
-        if policy.releases and not (
-            other.releases and _releases(other, counterpart) <= _releases(policy, entry)
-        ):
+        if policy.releases and not (other.releases and _gives_no_more(other, counterpart, policy, entry)):
             phrases.append("limit its copies for partners")
         return list(dict.fromkeys(phrases))
 
@@ -358,7 +356,25 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
     return entry is not None and any(class_within(entry.data_class, name) for name in policy.sealed)
 
 
-def _releases(policy: Policy, entry: AssetRule | None) -> set[object]:
+def _gives_no_more(new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule) -> bool:
+    """Whether each release of an asset was there before, or needs all that its member's releases needed before."""
+    before = _releases(old, old_entry)
+    for member, approvals, each_version in _releases(new, new_entry) - before:
+        earlier = [release for release in before if release[0] in (member, EVERYBODY)]
+        if not earlier:
+            return False
+        if any(
+            not set(needed) <= set(approvals) or by_version > each_version
+            for _, needed, by_version in earlier
+        ):
+            return False
+        if member == EVERYBODY and len(earlier) < len(before):
+            # It may come before a stricter release for one member.
+            return False
+    return True
+
+
+def _releases(policy: Policy, entry: AssetRule | None) -> set[tuple[str, tuple[str, ...], bool]]:
     return {
         (member, release.approvals, release.each_version)
         for release in policy.releases

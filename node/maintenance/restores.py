@@ -30,6 +30,7 @@ from comity.node.core.restored_credentials import (
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import ORGANIZATION_KEY, Home
 from comity.node.home.restore_note import confirm_command, read_restores, undone_by, write_restores
+from comity.node.home.share_notes import read_shares
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number
@@ -65,6 +66,7 @@ class AfterRestore:
 
     Attributes:
         lists, credentials: those that wait.
+        shares: those that wait, each in words, with its recipients and the command that stops it.
         taken_back: credentials that only this node treats as revoked or suspended.
         undone: sentences about the changes that may be lost.
     """
@@ -73,6 +75,7 @@ class AfterRestore:
     credentials: list[ListedCredential] = field(default_factory=list[ListedCredential])
     taken_back: list[ListedCredential] = field(default_factory=list[ListedCredential])
     undone: list[str] = field(default_factory=list[str])
+    shares: list[str] = field(default_factory=list[str])
 
 
 def note_restore(home: Home, backup: int, set_back: tuple[str, ...] = ()) -> None:
@@ -140,7 +143,17 @@ def after_restore(home: Home) -> AfterRestore:
         [credential for credential in listed if credential.state == "waits"],
         taken_back,
         [undone_by(last), *rules, *unread, *[_MEMORY_LOST] * any(home.pooling.glob("*.offer"))],
+        [line for place in home.coalitions() for line in _shares_in(place)],
     )
+
+
+def _shares_in(home: Home) -> list[str]:
+    lines: list[str] = []
+    for share in read_shares(home).values():
+        name = assets_as_written(share.asset.partition("/")[2])
+        stop = f"comity share {word(name)} --stop --home {home.word}"
+        lines.append(f"{name} with {', '.join(share.to)}. To stop it while the node runs: {stop}")
+    return lines
 
 
 def _holdings(membership: Membership, config: Config) -> Holdings:

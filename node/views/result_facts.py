@@ -33,6 +33,7 @@ from comity.node.views.request_data import Data, columns_withheld, data_of, data
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.pooling.records import is_answer
+from comity.protocol.writing.spelling import column_as_written
 
 
 def result_details(core: CoalitionCore, name: str) -> ResultDetails:
@@ -131,7 +132,11 @@ def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data
     records = with_twins(core, version)
     permits = [(e, output) for e, twin in records if (output := read_version(twin.body, e.holdings.get))]
     own = [term for _, permit in permits for term in permit.claim.obligations]
-    if withheld := columns_withheld(permits, read):
+    withheld = columns_withheld(permits, read)
+    if counted := [twin.body for _, twin in records if twin.body.returned]:
+        # A permit also withholds columns that the step's table did not have.
+        withheld = list(dict.fromkeys(column_as_written(name) for body in counted for name in body.withheld))
+    if withheld:
         yield f"The step had to leave out {words.columns(withheld)}."
     if any(permit.group.listed and permit.group.columns for _, permit in permits):
         yield "The step had to leave out each column that the export's list does not have."

@@ -16,17 +16,19 @@ from comity.attestation.machines.releasing import MEMBER, ReleaseNeeds, agreemen
 from comity.attestation.policy.releases import EVERYBODY, releasable_classes
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copy_status import copy_causes, copy_request
+from comity.node.client.export_forms import REVIEW
 from comity.node.client.share_forms import ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
 from comity.node.facts.assets import governance_in, governs, named_here
-from comity.node.facts.exports import list_of, review_command
+from comity.node.facts.exports import list_of
 from comity.node.facts.results import VersionRecord, is_copied
 from comity.node.facts.shares import RETURN_A_TABLE, file_missing, file_type_of
 from comity.node.facts.unconfirmed_restore import restore_refusal, term_of
 from comity.node.home.shared_files import SharedFiles
 from comity.node.messages.copy_causes import copy_lacks
+from comity.node.messages.escaping import word
 from comity.node.views.uses import in_portions
 from comity.protocol.bodies.execution import Actuation, Permit, ShareRelease
 from comity.protocol.deciding.replaced_values import OLDER_ROWS
@@ -66,7 +68,8 @@ def state_of(
         columns = tuple(name for name in closed[0] if all(name in listed for listed in closed))
     has_file = newest is not None and files.path_of(newest.body).exists()
     missing = [
-        f"the rules of {other.name} list no columns for it. Run its step once, and then `{review_command(other)}`"
+        f"the rules of {other.name} list no columns for it. Run its step once, and then"
+        f" `{REVIEW} --coalition {word(other.name)}`"
         for other, listed in lists.items()
         if listed == ()
     ]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
+import msgspec
 import pandas as pd
 import pytest
 
@@ -12,7 +14,7 @@ from agents import configure
 from comity.node.client import NodeError, share_client
 from comity.node.client.share_forms import RangeForm
 from comity.node.core.service import Service
-from comity.node.intents.work import fetches
+from comity.node.intents.work import actuations, fetches
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.exchange.file_ranges import AskFiles
 from comity.protocol.writing.body_decoding import decode_body
@@ -67,6 +69,7 @@ def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
     assert study.read().equals(table(2))
     ((recipient,),) = (share["recipients"] for share in study.north.comity("share"))
     assert (recipient["member"], recipient["fetched"], recipient["missing"]) == (INSTITUTE, version, [])
+    eventually(lambda: study.institute.comity("uses", RELEASED)["copies"])
     assert "last fetched version 2" in study.north.says("share")
     assert not [
         name
@@ -311,6 +314,33 @@ def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
     eventually(lambda: study.kept() == ["3", "4"])
 
 
+def test_the_first_version_after_each_version_has_ended_is_read(here):
+    study = shared_study(here, CLEAR + EACH_VERSION)
+    study.release(1)
+    study.officer()("approve", "released", "--yes")
+    eventually(study.institute.bridge.partner_assets)
+    study.release(2)
+    study.north.comity("invalidate", "released", "--check", "wrong")
+    here.change("study", [study.north, study.institute], CLEAR)
+    study.release(3)
+    assert study.read().equals(table(3))
+
+
+def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here, monkeypatch):
+    study, sign = shared_study(here), actuations.permitted_items
+
+    def attested(*arguments):
+        for item in sign(*arguments):
+            state = msgspec.structs.replace(item.claim.state, context_key=bytes(32))
+            yield replace(item, claim=msgspec.structs.replace(item.claim, state=state))
+
+    monkeypatch.setattr(actuations, "permitted_items", attested)
+    monkeypatch.setattr(actuations, "require_within", lambda *_: None)
+    study.release(store=study.north.home / "data/own.duckdb")
+    assert [decode_body(record).shared for record in study.north.records("study", "actuation")] == [None]
+    assert study.kept() == []
+
+
 def test_a_sealed_version_stays_sealed_in_the_node(here):
     study = shared_study(here)
     study.release(1)
@@ -365,7 +395,7 @@ def test_a_restored_share_waits_for_the_confirmation(here):
     study.release(2)
     error = refusal(study.read)
     assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
-    study.north.comity("node", "restore", "--confirm")
+    assert f"released with {INSTITUTE}. To stop it" in study.north.says("node", "restore", "--confirm")
     assert study.read().equals(table(2))
 
 

@@ -35,6 +35,7 @@ from comity.node.cli.decisions.why_asset_states import (
 )
 from comity.node.cli.decisions.why_first_line import first_line
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.invocation import Verbatim, running
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import short, slot_of, statement_text, term, when
@@ -271,7 +272,9 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
                 continue
             printed.append(refusal["message"])
         out.print(f"{_refusal_heading(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
-        out.print(f"  {visible(refusal['message'])}")
+        line = f"  {visible(refusal['message'])}"
+        # Each coalition keeps a step's message, so its commands may be about another one than this answer.
+        out.print(line if is_of_copy(refusal) or running().is_local else Verbatim(line))
         # The message about an answer has its own advice. That of the codes is for assets.
         for code in () if is_answer(refusal["message"].partition(" ")[0]) else refusal["codes"]:
             page = page_for(code, *_OF_DISCARDS)

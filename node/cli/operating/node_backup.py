@@ -172,7 +172,7 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
         out.print(f"  comity node doctor --home {hand.home.word}")
         out.print(f"  comity node start --home {hand.home.word}")
         out.print(
-            "Make the undone changes again. Then confirm the lists, credentials, copies and keys that wait:"
+            "Make the undone changes again. Then confirm the lists, credentials, shares, copies and keys that wait:"
         )
         out.print(f"  {confirm_command(hand.home)}")
 
@@ -188,12 +188,15 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
         _say_after_restore(Console(), hand, aftermath)
         if (aftermath.lists or aftermath.credentials) and sys.stdin.isatty():
             require_yes("Is each list up to date, and may each credential count again?")
+        if aftermath.shares and sys.stdin.isatty():
+            require_yes("May each of these partners fetch these assets again?")
     is_new = confirm(hand.home)
     line = "Nothing waits for a confirmation in this node directory."
     if is_new and (aftermath.lists or aftermath.credentials):
         line = "Confirmed: the lists and credentials that waited count again."
     elif is_new:
         line = "Confirmed. No list or credential was waiting."
+    line += " The listed shares go on." * bool(is_new and aftermath.shares)
     line += " Partners get copies and keys under the present rules." * is_new
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(aftermath)
     show_lines(value, as_json, line)
@@ -214,6 +217,12 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
         )
     for credential in aftermath.credentials:
         out.print(f"  {short(credential.credential)} of {credential.subject} in {credential.coalition}")
+    if aftermath.shares:
+        out.print(
+            "These shares are as in the backup, and may have been stopped since. Each waits for the confirmation:"
+        )
+    for share in aftermath.shares:
+        out.print(f"  {share}")
     if aftermath.taken_back:
         out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
     for credential in aftermath.taken_back:

@@ -74,6 +74,9 @@ def _lines(state: ShareState) -> Iterator[str]:
     yield from (f"  {line}" for line in _columns(state))
     if state.has_file:
         yield f"  The node has version {state.generation}, and keeps {state.bytes_kept:,} bytes of this asset."
+    elif state.bytes_kept:
+        yield f"  The node has no file of the newest version. It keeps {state.bytes_kept:,} bytes of other versions,"
+        yield "  which partners may still fetch."
     else:
         yield "  The share begins with the next version: materialize the asset."
     yield from (f"  Missing: {sentence}" for sentence in state.missing)

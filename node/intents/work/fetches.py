@@ -89,7 +89,7 @@ def _record(cleared: Cleared[Literal["fetch"]]) -> None:
         first_fetch(core.holdings, core.identity.author, version, member, permit.id, core.clock.now())
         for version in uncopied
     ]
-    if core.publish(copies, _owners_of(core, uncopied)).rejected:
+    if core.publish(copies, {member, *_owners_of(core, uncopied)}).rejected:
         raise Refused("fetch_refused", "the writer's node cannot record what it gives")
     by_asset: defaultdict[str, list[bytes]] = defaultdict(list)
     for version in versions:

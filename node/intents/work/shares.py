@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from comity.attestation.judgement.claims import permitted_items
-from comity.attestation.machines.releasing import has_results, recipients_waited_for
+from comity.attestation.machines.releasing import back_to_copy, has_results, recipients_waited_for
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copy_status import copy_causes, copy_request, results_in
 from comity.node.client.forms import TermForm
@@ -21,7 +21,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.share_forms import Share, ShareForm
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs, named_here
-from comity.node.facts.results import WAITING_MAX, VersionRecord, is_result, versions_in
+from comity.node.facts.results import WAITING_MAX, VersionRecord, is_copied, is_result, versions_in
 from comity.node.facts.sealing import must_be_sealed
 from comity.node.facts.shares import RETURN_A_TABLE, file_missing, newest_generation, sharing_coalitions
 from comity.node.facts.unconfirmed_restore import restore_refusal, term_of
@@ -163,7 +163,7 @@ def offer_new(core: CoalitionCore, files: SharedFiles, version_ids: Sequence[byt
             continue
         for holder, twin in shared:
             for member in _recipients(holder, twin.body.asset):
-                if is_result(holder, twin, member):
+                if _needs_release(holder, twin, member):
                     causes += _release(holder, twin, member)
                 elif number == 0:
                     causes += _lacking(holder, twin, member)
@@ -174,6 +174,13 @@ def offer_new(core: CoalitionCore, files: SharedFiles, version_ids: Sequence[byt
 
 def _recipients(core: CoalitionCore, asset: str) -> list[str]:
     return [member for member in core.shares[asset].to if member in core.holdings.epoch.members]
+
+
+def _needs_release(core: CoalitionCore, version: VersionRecord, member: str) -> bool:
+    """Whether a member's node waits for a record before it reads a version. It does also just after `each_version`."""
+    if is_result(core, version, member):
+        return True
+    return [readable.id for readable in back_to_copy(core.holdings, version, member)] != [version.id]
 
 
 def _lacking(core: CoalitionCore, version: VersionRecord, member: str) -> list[TermForm]:
@@ -226,7 +233,7 @@ def _release_approved(core: CoalitionCore, files: SharedFiles, head: Head) -> No
     newest = held_version(core, head.actuation)
     if files.path_of(newest.body).exists():
         for member in sorted(waiting.difference(recipients_waited_for(core.holdings, newest))):
-            if is_result(core, newest, member):
+            if _needs_release(core, newest, member) and not is_copied(core, newest, member):
                 _release(core, newest, member)
     for result in list(results_in(core, head)):
         if result.state != "approved" or result.to not in waiting:

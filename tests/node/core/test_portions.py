@@ -100,7 +100,7 @@ async def test_a_page_of_dear_records_lets_a_vote_through(autojump_clock: trio.t
 
     async def pages(service: Service) -> None:
         opened = await service.call(lambda: service.core.open_page(page))
-        await service._admit(LIAR, opened.records)
+        await service.admit(LIAR, opened.records)
         assert read_up_to(service.core, LIAR) is None
         await service.call(lambda: close_page(service.core, LIAR, opened))
 
@@ -131,7 +131,7 @@ async def test_a_flood_of_reports_is_flushed_by_the_portion(autojump_clock: trio
     core = Counted(world)
     service = Service(core, OneAtATime())
     count = 4 * PORTION_RECORDS_MAX
-    await service._admit(LIAR, encoded(reports(world, count)))
+    await service.admit(LIAR, encoded(reports(world, count)))
     assert core.calls == [PORTION_RECORDS_MAX] * 4
     assert core.store.flushes == 4
     assert len(core.holdings.state.of_kind("observation")) == count
@@ -145,7 +145,7 @@ async def test_the_revocations_of_a_page_are_acknowledged_together(
     south = world[SOUTH]
     issued = [south.credential(f"operator/{n}") for n in range(PORTION_RECORDS_MAX)]
     revoked = [south.revoke(each.id) for each in issued]
-    await Service(core, OneAtATime())._admit(HONEST, encoded((*issued, *revoked)))
+    await Service(core, OneAtATime()).admit(HONEST, encoded((*issued, *revoked)))
     (said,) = core.holdings.state.of_kind("acknowledgement")
     assert set(said.header.subject) == {each.id for each in revoked}
 
@@ -165,11 +165,11 @@ async def test_a_page_that_breaks_off_is_asked_for_again(autojump_clock: trio.te
     core.request = heard
     whole = encoded(reports(world, 3 * PORTION_RECORDS_MAX))
     with pytest.raises(DecodeError):
-        await service._admit(LIAR, (*whole[: 2 * PORTION_RECORDS_MAX], b"no record"))
+        await service.admit(LIAR, (*whole[: 2 * PORTION_RECORDS_MAX], b"no record"))
     assert len(core.holdings.state.of_kind("observation")) == 2 * PORTION_RECORDS_MAX
     assert told == [2], "once for all"
     page = PageFrame(incarnation=b"i" * 16, position=9, records=whole)
-    await service._admit(LIAR, page.records)
+    await service.admit(LIAR, page.records)
     assert told == [2, 3], "the records that are held are not admitted again"
     assert not close_page(core, LIAR, page)
     assert read_up_to(core, LIAR) == Cursor(b"i" * 16, 9)
