@@ -1,0 +1,36 @@
+"""Which changes of releases `comity policy publish` calls a lost protection."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.node.coalition.protections import Comparison
+from comity.protocol.bodies.governance import AssetRule, Release
+from world import policy_body
+
+NORTH, SOUTH = "north.example", "south.example"
+
+
+def release(member=NORTH, approvals=("officer",), *, each_version=False):
+    return Release("shared", (member,), approvals, each_version)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_lost"),
+    [
+        ([release()], [release(each_version=True)], False),
+        ([release()], [release(approvals=("officer", "chair"))], False),
+        ([release("*")], [release()], False),
+        ([release(each_version=True)], [release()], True),
+        ([release()], [release(approvals=("chair",))], True),
+        ([release()], [release(), release(SOUTH)], True),
+        ([release()], [release("*")], True),
+        ([release(each_version=True), release("*", ())], [release("*")], True),
+        ([release()], [], True),
+    ],
+)
+def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before, after, is_lost):
+    assets = (AssetRule("*/export", "shared"),)
+    policies = (policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
+    lost = Comparison(*policies).lost(f"{SOUTH}/export")
+    assert lost == ["limit its copies for partners"] * is_lost
