@@ -18,6 +18,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.client.share_forms import Share
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.memberships import Membership, memberships
 from comity.node.core.restored_credentials import (
@@ -65,8 +66,7 @@ class AfterRestore:
     """The things that an operator has to look at after a restore.
 
     Attributes:
-        lists, credentials: those that wait.
-        shares: those that wait, each in words, with its recipients and the command that stops it.
+        lists, credentials, shares: those that wait.
         taken_back: credentials that only this node treats as revoked or suspended.
         undone: sentences about the changes that may be lost.
     """
@@ -75,7 +75,7 @@ class AfterRestore:
     credentials: list[ListedCredential] = field(default_factory=list[ListedCredential])
     taken_back: list[ListedCredential] = field(default_factory=list[ListedCredential])
     undone: list[str] = field(default_factory=list[str])
-    shares: list[str] = field(default_factory=list[str])
+    shares: list[Share] = field(default_factory=list[Share])
 
 
 def note_restore(home: Home, backup: int, set_back: tuple[str, ...] = ()) -> None:
@@ -143,17 +143,8 @@ def after_restore(home: Home) -> AfterRestore:
         [credential for credential in listed if credential.state == "waits"],
         taken_back,
         [undone_by(last), *rules, *unread, *[_MEMORY_LOST] * any(home.pooling.glob("*.offer"))],
-        [line for place in home.coalitions() for line in _shares_in(place)],
+        [share for place in home.coalitions() for share in read_shares(place).values()],
     )
-
-
-def _shares_in(home: Home) -> list[str]:
-    lines: list[str] = []
-    for share in read_shares(home).values():
-        name = assets_as_written(share.asset.partition("/")[2])
-        stop = f"comity share {word(name)} --stop --home {home.word}"
-        lines.append(f"{name} with {', '.join(share.to)}. To stop it while the node runs: {stop}")
-    return lines
 
 
 def _holdings(membership: Membership, config: Config) -> Holdings:

@@ -15,8 +15,9 @@ from comity.protocol.pooling.records import is_answer, is_for_questions
 from comity.protocol.writing.spelling import with_article
 
 _UNTIL_COPIED: Final = (
-    "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
-    " the sensor run, and that no other coalition holds it back. Without Dagster, call Files.copy_approved"
+    "no share gives it to this partner. If it is published to a bucket or a folder, the project's sensor comity_copies"
+    " makes the copy within a minute. If it does not, check that Dagster's daemon and the sensor run, and that no other"
+    " coalition holds it back. Without Dagster, call Files.copy_approved"
 )
 OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
 

@@ -314,6 +314,20 @@ def test_a_result_waits_for_its_approval_and_needs_no_sensor(here, text):
     eventually(lambda: study.kept() == ["3", "4"])
 
 
+def test_no_retry_is_advised_while_the_only_newer_result_waits(here):
+    study = shared_study(here, CLEAR + EACH_VERSION)
+    study.release(1)
+    study.officer()("approve", "released", "--yes")
+    eventually(study.institute.bridge.partner_assets)
+    for file in (study.north.home / "shared").rglob("*"):
+        if file.is_file():
+            file.unlink()
+    study.release(2)
+    error = refusal(study.read)
+    assert (error.codes, error.retryable) == (["shared_file_missing"], False)
+    assert "--coalition study" in study.north.says("share")
+
+
 def test_the_first_version_after_each_version_has_ended_is_read(here):
     study = shared_study(here, CLEAR + EACH_VERSION)
     study.release(1)
@@ -395,7 +409,8 @@ def test_a_restored_share_waits_for_the_confirmation(here):
     study.release(2)
     error = refusal(study.read)
     assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
-    assert f"released with {INSTITUTE}. To stop it" in study.north.says("node", "restore", "--confirm")
+    stop = f"To stop it while the node runs: comity share released --stop --home {study.north.home}"
+    assert f"released with {INSTITUTE}. {stop}" in study.north.says("node", "restore", "--confirm")
     assert study.read().equals(table(2))
 
 

@@ -26,6 +26,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import short, when
+from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import assets_as_written
 
@@ -96,7 +97,9 @@ def restore(
     passphrase_file: PassphraseOption = None,
     confirm: Annotated[
         bool,
-        flag("--confirm", "Show the lists and credentials that wait after a restore, and confirm them."),
+        flag(
+            "--confirm", "Show the lists, credentials and shares that wait after a restore, and confirm them."
+        ),
     ] = False,
     home: HomeOption = None,
     as_json: JsonOption = False,
@@ -107,7 +110,7 @@ def restore(
     after the backup. The new node gets its missing records back from other members by itself.
 
     The backup lacks later withdrawals and revocations. So lists, and credentials of people and agents, wait until you
-    renew them, or confirm them with --confirm.
+    renew them, or confirm them with --confirm. Shares wait for --confirm. Only at a terminal does it ask first.
     """
     if confirm and file is not None:
         raise ConfigError(
@@ -222,7 +225,9 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
             "These shares are as in the backup, and may have been stopped since. Each waits for the confirmation:"
         )
     for share in aftermath.shares:
-        out.print(f"  {share}")
+        name = assets_as_written(share.asset.partition("/")[2])
+        stop = f"comity share {word(name)} --stop --home {hand.home.word}"
+        out.print(f"  {name} with {', '.join(share.to)}. To stop it while the node runs: {stop}")
     if aftermath.taken_back:
         out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
     for credential in aftermath.taken_back:

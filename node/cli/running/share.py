@@ -11,6 +11,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import show_lines
 from comity.node.cli.terminal.words import minute
+from comity.node.messages.commands import NEED_COALITION, completed
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import assets_as_written
@@ -82,7 +83,11 @@ def _lines(state: ShareState) -> Iterator[str]:
     yield from (f"  Missing: {sentence}" for sentence in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_fetched(recipient)}."
-        yield from (f"    Missing: {sentence}" for sentence in recipient.missing)
+        yield from (f"    Missing: {_with_coalition(sentence, state)}" for sentence in recipient.missing)
+
+
+def _with_coalition(sentence: str, state: ShareState) -> str:
+    return completed(sentence, NEED_COALITION, "--coalition", lambda: word(state.coalition))
 
 
 def _columns(state: ShareState) -> Iterator[str]:

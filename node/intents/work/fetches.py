@@ -21,7 +21,7 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.share_forms import PartnerFile, RangeForm
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
-from comity.node.facts.results import VersionRecord
+from comity.node.facts.results import VersionRecord, is_result, last_copied
 from comity.node.facts.sealing import inputs_permitted
 from comity.node.facts.shares import file_type_of, newest_generation
 from comity.node.home.shared_files import SharedFiles, size_of
@@ -58,20 +58,26 @@ def give(
     fetch = Request("fetch", core, [(core, version) for version in versions], [held], member)
     cleared = permitted_reads.clear_for_reader(fetch)
     if first_size is None:
-        raise _gone(core, first.body)
+        raise _gone(core, first, member)
     if request.offset > first_size:
         raise Refused("fetch_refused", "the offset is beyond the end of the file")
     _record(cleared)
     return FileRange(tuple(sizes)), [files.path_of(version.body) for version in versions]
 
 
-def _gone(core: CoalitionCore, version: Actuation) -> Refused:
+def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> Refused:
+    version = record.body
     words = f"version {version.generation} of {version.asset}" + (
         f"@{version.partition}" if version.partition else ""
     )
-    if newest_generation(core, version.asset, version.partition) > version.generation:
-        return Refused("version_replaced", f"newer versions have replaced {words}")
+    newest = newest_generation(core, version.asset, version.partition)
     text = f"its node has no file of {words}. A share begins with the next version, so its writer has to make one"
+    if is_result(core, record, member):
+        # A retry does not get a version that waits.
+        newest = (last_copied(core, record, member) or record).body.generation
+        text += ", and to have it approved"
+    if newest > version.generation:
+        return Refused("version_replaced", f"newer versions have replaced {words}")
     return Refused("shared_file_missing", text)
 
 

@@ -18,6 +18,10 @@ from warehouses import warehouse_of
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
 
 
+def tables_in(warehouse):
+    return [name for _, name, is_temporary in warehouse.run("show tables in {s}") if not is_temporary]
+
+
 @pytest.fixture(scope="module")
 def node():
     with running_clinic() as member:
@@ -83,7 +87,7 @@ def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
     with pytest.raises(comity.WriteRefused, match="stays as it was"), step(node, outputs=[asset]) as block:
         block.write(asset.name, comity.Query("select cast(1 / (id - 1) as int) as id from range(3)"))
     assert warehouse.rows("export") == [(1,)]
-    assert [name for _, name, _ in warehouse.run("show tables in {s}")] == ["export"]
+    assert tables_in(warehouse) == ["export"]
 
 
 class Killed(adapter.Spark):
@@ -110,7 +114,7 @@ def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, mo
         engine.replace(name, ["id"], "(select 3 as id)", "id = 3")
     killed.drop_temporaries()
     assert warehouse.rows("export") == [(2 if has_switched else 1,), (3,)]
-    assert [name for _, name, _ in warehouse.run("show tables in {s}")] == ["export"]
+    assert tables_in(warehouse) == ["export"]
     assert (
         len(list(Path(urlsplit(engine._about(engine.named(name))["Location"]).path).parent.glob("export*")))
         == 1
