@@ -236,6 +236,8 @@ class FakeNode:
         path, _, query = path.partition("?")
         if method == "GET" and path.endswith("/columns"):
             return ComparedColumns()
+        if method == "GET" and path.endswith("/files"):
+            raise Refusal(404, "not_found", "no partner shares a file")
         if method == "GET" and path.startswith("/v1/steps/"):
             self.calls.append((f"/v1/steps/:{query}", None))
             return self._decide(self._forms[path.removeprefix("/v1/steps/")])

@@ -212,7 +212,9 @@ def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: O
         raise AssertionError
 
     result = materialize(node, partner, pooled, select=["pooled"], resources=own.resources())
-    assert "partners exchange files" in failure(result, "pooled")[0]
+    message = failure(result, "pooled")[0]
+    assert "is not fetched" in message
+    assert "no partner shares a file" in message
 
 
 def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: Own) -> None:
