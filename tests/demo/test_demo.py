@@ -104,11 +104,13 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
         "by one vote (quorum 1): clinic.example execute",
         "is written without diagnosis",
         "because only the columns that `keep` lists leave",
-        "copy had only the columns `sex days`",
+        "released is shared with institute.example",
+        "table had only the columns `sex days`",
+        "institute.example last fetched version 2",
         "needs an approval by somebody who holds data-protection-officer",
         "was given the keys of 1 version under a permit",
         "Level: re-judged",
-        "Rows that follow from the records: 6 of 6 rows",
+        "Rows that follow from the records: 5 of 5 rows (1 execute, 2 restrict, 1 approved, 1 copied)",
     ):
         assert phrase in done.stdout
     assert processes_naming(str(place)) == []

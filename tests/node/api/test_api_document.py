@@ -84,10 +84,13 @@ NEVER_SOUND = {
         "publications",
         "releases",
         "records",
+        "shares",
+        "shared-files",
+        "file-ranges",
         "verifications",
         "verifications/withdrawals",
     )
-} | {"GET /v1/results/{name}", "GET /v1/figures/{version}"}
+} | {"GET /v1/results/{name}", "GET /v1/figures/{version}", "GET /v1/steps/{intent}/files"}
 """What is made at random names no asset, table, start or record that is there."""
 
 
