@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from comity.node.client import NodeError, TermForm, share_client
 from comity.node.client.share_forms import (
+    NOT_SHARED,
     TRANSFER_BROKEN,
     VERSION_REPLACED,
     WRITER_OFFLINE,
@@ -203,6 +204,8 @@ class SharedInput:
                 continue
             if failure.code == VERSION_REPLACED:
                 raise self._passing(failure.code, f"{what}: {failure}. A retry reads the newest") from failure
+            if failure.code == NOT_SHARED:
+                what = f"the step names no exchange that has {self.name}, and it is not fetched"
             if failure.code not in (WRITER_OFFLINE, TRANSFER_BROKEN):
                 raise unanswered(ReadRefused, what, failure) from failure
             if deadline is None:
