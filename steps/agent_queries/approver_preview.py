@@ -107,7 +107,7 @@ class _Look:
         if len(self._names) > COLUMNS_SHOWN:
             first.notes.append(f"Columns shown: the first {COLUMNS_SHOWN} of {len(self._names)}.")
         groups = LookPart("groups", "Smallest groups")
-        changes = LookPart("changes", "Changes since the last approved version")
+        changes = LookPart("changes", "Changes since the last released version")
         for part, fill in ((groups, self._groups), (changes, self._changes)):
             try:
                 fill(part)
@@ -149,7 +149,7 @@ class _Look:
         ]
 
     def _changes(self, part: LookPart) -> None:
-        """Compare with the last approved version. Its rows are only counted: a list may exclude them today."""
+        """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
         before, new = self._job.before, self._table
         if before is None:
             part.notes.append("No earlier version was approved and copied.")

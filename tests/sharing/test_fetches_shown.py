@@ -209,7 +209,7 @@ def test_an_officer_sees_older_results_and_their_difference_from_the_nodes_files
     eventually(lambda: copy_records(study))
     older, _ = study.release(202), study.release(303)
 
-    rows, changes = officer("show", older).split("Changes since the last approved version")
+    rows, changes = officer("show", older).split("Changes since the last released version")
     assert "202" in rows.partition("First rows")[2]
     assert "202" in changes
     (path,) = (study.north.home / "shared").rglob("2-*")

@@ -29,7 +29,7 @@ def show_result(
         str, option("CREDENTIAL", "With --key: your credential, as a file or an id.", "--credential")
     ] = "",
 ) -> None:
-    """Show a result that waits: its columns, first rows, smallest groups, and changes since the last approved version.
+    """Show a result that waits: its columns, first rows, smallest groups, and changes since the last released version.
 
     Only a person of the writer's organization who may approve the result gets its rows. The node records each look.
     It reads the file from a folder that `data` in the section `results` of node.toml names, or from its own

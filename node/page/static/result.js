@@ -58,7 +58,7 @@ function invitation({ said, shown, may }, look) {
   if (!may.length) return why(`Only a person of ${shown.header.member} who may approve this result sees its rows. The `, el("a", { href: "#/key" }, "key of this browser"), " has no such credential.");
   if (said.setup) return why(`Your node cannot show rows yet. For that, ${said.setup}.`);
   return [
-    el("p", {}, said.is_answer ? "You can see all figures of this answer." : "You can see the columns, the first rows, the smallest groups, and the changes since the last approved version.", " Your node records that you looked."),
+    el("p", {}, said.is_answer ? "You can see all figures of this answer." : "You can see the columns, the first rows, the smallest groups, and the changes since the last released version.", " Your node records that you looked."),
     el("p", { class: "actions" }, el("button", { id: "look", class: "primary", on: { click: look } }, "Show the rows")),
   ];
 }
