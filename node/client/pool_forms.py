@@ -43,6 +43,8 @@ class OfferForm:
     """The encoding of a CSV file that is not UTF-8. Without it, the node assumes CP1252, and says so."""
     time_zone: str = ""
     """The zone in which zoned times get their day. Without it, each time has the day that its file shows."""
+    cut: bool = False
+    """Whether the offer makes a data cut: rows that the table gets later wait for the next offer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,8 @@ class OfferEntry:
     """Why it is not in force; empty if it is."""
     loss_accepted: int = 0
     """When the site last accepted the loss of its memory of earlier answers; 0 if it never has."""
+    cut: int = 0
+    """When the site made its data cut; 0 if new rows count at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +121,12 @@ class OwnOffer:
     """The options with which the table was offered."""
     assumptions: list[str] = field(default_factory=list[str])
     """The code page and the time zone that the node has used for the table, each with the option for another."""
+    waiting_rows: int = 0
+    """The rows that have come since the data cut."""
+    figures_held: dict[str, int] = field(default_factory=dict[str, int])
+    """By kind of figure: the independent figures that the memory holds."""
+    figures_max: int = 0
+    """The most figures of one kind that it holds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +211,8 @@ class SiteAnswer:
     """The asset of the answer."""
     file: FiguresFile | None = None
     """The answer itself."""
+    cut: int = 0
+    """When the site made the data cut behind the answer; 0 if it has made none."""
 
 
 @dataclass(frozen=True, slots=True)

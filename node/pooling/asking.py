@@ -164,8 +164,12 @@ def _admit_answer(
         answer = None
     if answer is None or answer.body.asset != asset:
         return SiteAnswer("declined", "its answer came without its record")
+    offer = offer_behind(core.holdings, answer)
+    if offer is None:
+        return SiteAnswer("working", "the record of its offer has not arrived")
+    cut = offer.body.cut or 0
     if not form.intent:
-        return SiteAnswer("answered", asset=asset)
+        return SiteAnswer("answered", asset=asset, cut=cut)
     intent = id_in_form(form.intent, "intent")
     if decisions.answer(core, intent).outcome not in PERMITTED:
         raise Refused("not_permitted", "the intent has no permit")
@@ -173,7 +177,7 @@ def _admit_answer(
     if not any(answer.id in held.intent.body.inputs() for held in permits):
         return SiteAnswer("waits", "the permit names another version of its answer")
     clear(Request("extract", core, [(core, answer)], permits))
-    return SiteAnswer("answered", asset=asset, file=reply.file)
+    return SiteAnswer("answered", asset=asset, file=reply.file, cut=cut)
 
 
 def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[CoalitionCore, VersionRecord]:

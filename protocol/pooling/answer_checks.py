@@ -92,6 +92,11 @@ def require_consistent(answer: Answer) -> None:
     _require(
         len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group stands twice"
     )
+    _require(len(answer.parts) == len(plan.parts), "it does not answer each part of its plan")
+    for place, part in enumerate(plan.parts):
+        _require(not part.parts, "a part of its plan has parts")
+        _require(set(part.columns) <= set(plan.columns), "a part of its plan has further columns")
+        require_consistent(answer.of_part(place))
 
 
 def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
@@ -108,7 +113,9 @@ def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
             _require(runs and ends == sorted(set(ends)), "bins do not ascend")
             for _, count in runs:
                 _require_range(count)
-        case (_, Withheld("threshold")) | ("sum" | "squares" | "bins", Withheld("earlier" | "memory")):
+        case _, Withheld("threshold"):
+            pass
+        case "sum" | "squares" | "bins", Withheld("values" | "remainder" | "earlier" | "memory" | "full"):
             pass
         case _:
             raise DecodeError("a cell does not fit its figure")
@@ -141,6 +148,8 @@ def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
                 _require_of_column(column, figure, row.cells[place])
         else:
             _require(figure in (Figure("rows"), Figure("persons")), "the terms lack a column of its plan")
+    for place, part in enumerate(plan.parts):
+        require_fitting(terms, part, answer.of_part(place))
 
 
 def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:

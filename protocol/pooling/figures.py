@@ -22,8 +22,28 @@ Number: TypeAlias = Annotated[
     str, msgspec.Meta(pattern=r"^-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,3})?\Z")
 ]
 Whole: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,17}\Z")]
-Cause: TypeAlias = Literal["", "threshold", "earlier", "memory"]
-"""Why a figure is not exact: too few persons or dominant ones; an earlier answer; a lost memory."""
+PARTS_MAX: Final = 402
+"""Parts of one plan: a description of 200 columns, overall and by one key."""
+Cause: TypeAlias = Literal["", "threshold", "values", "remainder", "earlier", "memory", "full", "rounded"]
+"""Why a figure is not exact.
+
+| cause | meaning |
+|---|---|
+| `threshold` | too few persons are behind it |
+| `values` | its values would reveal a person: two persons dominate them, or nearly all are equal |
+| `remainder` | the table's total and the other figures of this answer would leave a few persons over |
+| `earlier` | the same holds only together with earlier answers |
+| `memory` | the memory of earlier answers is lost |
+| `full` | the memory, or this answer, has its most figures of this kind |
+| `rounded` | the counts of bins are always rounded |
+"""
+FIFTH_EDITION_CAUSES: Final[dict[Cause, Cause]] = {
+    "values": "threshold",
+    "remainder": "threshold",
+    "rounded": "threshold",
+    "full": "memory",
+}
+"""The cause that stands for a newer one, as long as an asker may run Comity 0.4."""
 
 
 class QuestionError(ComityError):
@@ -58,13 +78,19 @@ class Figure(Part, frozen=True):
 
 
 class Plan(Part, frozen=True):
-    """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL."""
+    """A site's part of a question. `columns` are the keys and measures that it uses, and `where` is SQL.
+
+    `parts` are further groupings that the same answer holds: the totals for shares, or with `describes` the lines of a
+    Table 1. They have no parts of their own, and `columns` includes their columns.
+    """
 
     table: str
     columns: tuple[str, ...]
     where: str
     groups: tuple[Group, ...]
     figures: tuple[Figure, ...]
+    parts: Annotated[tuple[Plan, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
+    describes: bool = False
 
 
 class Count(Part, frozen=True, tag="count"):
@@ -83,7 +109,10 @@ class Sum(Part, frozen=True, tag="sum"):
 
 
 class Bins(Part, frozen=True, tag="bins"):
-    """Runs of neighbouring bins, each as its last bin and its count. They ascend, and cover all bins."""
+    """Runs of neighbouring bins, each as its last bin and its count. They ascend, and cover all bins.
+
+    Only the sums from either end hold: the first and the last run carry the rounding of all others as ranges.
+    """
 
     runs: tuple[tuple[int, Count], ...]
 
@@ -108,10 +137,19 @@ class Answer(Part, frozen=True):
     """All that leaves a site for one question.
 
     A group without a row has fewer than `least_group` persons, perhaps none. With `no_others` it has none: only terms
-    with `zeros` let a site say so.
+    with `zeros` let a site say so. `parts` has the rows of each part of the plan. With `one_row_each`, the table has
+    as many persons as rows, so a small group has few rows, too.
     """
 
     plan: Plan
     least_group: LeastGroup
     rows: Annotated[tuple[Row, ...], msgspec.Meta(max_length=GROUPS_MAX)]
     no_others: bool = False
+    parts: tuple[Annotated[tuple[Row, ...], msgspec.Meta(max_length=GROUPS_MAX)], ...] = ()
+    one_row_each: bool = False
+
+    def of_part(self, place: int) -> Answer:
+        """The answer to one part of the plan."""
+        return Answer(
+            self.plan.parts[place], self.least_group, self.parts[place], one_row_each=self.one_row_each
+        )

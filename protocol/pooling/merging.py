@@ -88,7 +88,10 @@ class PooledRow(Part, frozen=True, array_like=True):
 
 
 class Pooled(Part, frozen=True):
-    """The figures of `sites`, without those that are `missing`. With `no_others`, groups without a row are empty."""
+    """The figures of `sites`, without those that are `missing`. With `no_others`, groups without a row are empty.
+
+    `parts` has the figures of each part of the plan.
+    """
 
     plan: Plan
     sites: tuple[str, ...]
@@ -96,6 +99,7 @@ class Pooled(Part, frozen=True):
     rows: tuple[PooledRow, ...]
     least_groups: tuple[int, ...]
     no_others: bool
+    parts: tuple[Pooled, ...] = ()
 
 
 def pool_answers(
@@ -129,6 +133,10 @@ def pool_answers(
         tuple(map(merger.row, merger.groups() if groups is None else groups)),
         tuple(answers[site].least_group for site in sites),
         not missing and all(answer.no_others for answer in answers.values()),
+        tuple(
+            pool_answers(terms, {site: answers[site].of_part(place) for site in sites}, missing)
+            for place in range(len(plan.parts))
+        ),
     )
 
 
@@ -180,7 +188,9 @@ class _Merger:
                 is_of_persons = figure.kind == "persons" or self._terms.person is None
                 counts: list[Count] = []
                 for cell, answer in zip(cells, self._answers, strict=True):
-                    withheld_max = str(answer.least_group - 1) if is_of_persons else None
+                    withheld_max = (
+                        str(answer.least_group - 1) if is_of_persons or answer.one_row_each else None
+                    )
                     counts.append(cell if isinstance(cell, Count) else Count("0", withheld_max))
                 low, high = _sum_range(counts)
                 return PooledCount(

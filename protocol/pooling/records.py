@@ -45,6 +45,7 @@ class Offer(Form, frozen=True):
     `terms` is the digest of the terms that the site agrees to. `least_group`, `askers`, `approval` and
     `questions_per_day` hold beside those of the terms. `lacks` are the columns that the site does not offer. `memory`
     names the site's memory of earlier answers. With `forgets`, its operator accepts the loss of the memory before.
+    `cut` is the time of a data cut: rows that the table has got since then are in no answer under this offer.
     """
 
     salt: Salt
@@ -58,6 +59,7 @@ class Offer(Form, frozen=True):
     approval: ClassName | None = None
     lacks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     forgets: bool = False
+    cut: Timestamp | None = None
     critical: tuple[ShortText, ...] = ()
 
 
