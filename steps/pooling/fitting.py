@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from itertools import islice
 from typing import Any, Final
 
 from comity.protocol.pooling.terms import Column, Terms
@@ -75,9 +76,10 @@ def fit(
             continue
         cells = decoded(without_views(table.select([source])).column(0))
         try:
-            cells = _mapped(cells, mappings.get(name.casefold(), {}))
+            mapping = mappings.get(name.casefold(), {})
+            cells = _mapped(cells, mapping)
             fitted = fitted.append_column(
-                name, _fit_column(cells, column, zone) if column else _person_ids(cells)
+                name, _fit_column(cells, column, zone, mapping) if column else _person_ids(cells)
             )
             sources[name] = source
             if column and column.type == "date":
@@ -154,7 +156,7 @@ def _person_ids(cells: Any) -> Any:
     return ids
 
 
-def _fit_column(cells: Any, column: Column, zone: str) -> Any:
+def _fit_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str]) -> Any:
     """The typed values, if the terms list them all."""
     typed = _typed(cells, column, zone)
     if not column.values:
@@ -165,14 +167,46 @@ def _fit_column(cells: Any, column: Column, zone: str) -> Any:
     others: list[str] = sorted(as_text(pc.unique(typed.filter(pc.invert(is_listed))).drop_null()).to_pylist())
     if not others:
         return typed
+    cure = (
+        _code_cure(column, cells, typed, mapping) if column.type == "integer" else _value_cure(column, others)
+    )
+    raise _MisfitError(
+        f"has {_excerpt(others)}, but the terms list {_excerpt(list(column.values), _SHOWN_NAMES)}:"
+        f" have the inviter add yours to the terms, or {cure}"
+    )
+
+
+def _value_cure(column: Column, others: list[str]) -> str:
     flags: list[str] = []
     for value in others[:_SHOWN_VALUES]:
         alike = [theirs for theirs in column.values if theirs.casefold().startswith(value.casefold())]
         flags.append(_flag("value", f"{column.name}:{value}={alike[0] if len(alike) == 1 else 'THEIRS'}"))
-    raise _MisfitError(
-        f"has {_excerpt(others)}, but the terms list {_excerpt(list(column.values))}:"
-        f" have the inviter add yours to the terms, or map them with {' '.join(flags)}"
-    )
+    return f"map them with {' '.join(flags)}"
+
+
+def _code_cure(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str]) -> str:
+    """Advice for numbers as codes. If a site has 1 and 2 for 0 and 1, its 1 is listed and needs a mapping, too."""
+    pairs = pa.table({"code": typed, "spelling": _without_zero_fraction(as_text(cells))}).drop_null()
+    pairs = pairs.group_by(["code", "spelling"]).aggregate([]).sort_by("code")
+    own: dict[str, int] = dict(zip(pairs["spelling"].to_pylist(), pairs["code"].to_pylist(), strict=True))
+    codes, listed = sorted(set(own.values())), sorted(map(int, column.values))
+    shift = listed[0] - codes[0]
+    is_mapped = any(mapping.values())
+
+    def flags(targets: Mapping[str, object]) -> str:
+        options = (shlex.quote(f"{column.name}:{yours}={theirs}") for yours, theirs in targets.items())
+        return f"`--value {' --value '.join(islice(options, _SHOWN_NAMES))}`"
+
+    if all((not is_mapped, [code + shift for code in codes] == listed)):
+        shifted = {spelling: code + shift for spelling, code in own.items()}
+        return f"map all your codes. If they mean the same in the same order, add {flags(shifted)}"
+    if any((is_mapped, set(listed) <= set(codes))):
+        further = [spelling for spelling, code in own.items() if code not in listed]
+        return (
+            f"map them with {flags(dict.fromkeys(further, 'THEIRS'))}."
+            f" If they stand for missing values, add {flags(dict.fromkeys(further, ''))}"
+        )
+    return f"map each of your codes by its meaning, with {flags(dict.fromkeys(own, 'THEIRS'))}"
 
 
 def _excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
@@ -203,6 +237,7 @@ def _typed(cells: Any, column: Column, zone: str = "") -> Any:
 def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
     others = as_text(pc.unique(cells.filter(pc.invert(fits))).drop_null()).to_pylist()
     if others:
+        wanted = f"one of {_excerpt(list(column.values), _SHOWN_NAMES)}" if column.values else wanted
         flag = _flag("value", f"{column.name}:{others[0]}=")
         mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
         raise _MisfitError(

@@ -40,6 +40,7 @@ def read_offered(path: Path, encoding: str = "") -> Table:
         # An offer has no other setting of those that the reader suggests.
         problem = str(exc).replace("set `encoding` to", "add --encoding with")
         problem = re.sub(r"(:|, or) (for a CSV file, )?set `.*", f": {_CURE}", problem)
+        problem = re.sub("^the CSV file is not a table: it is (?=an? )", "the file is ", problem)
         raise ConfigError(f"{path}: {problem}") from None
 
 

@@ -2,6 +2,7 @@
 
 The sample may be real data, and all members read the terms.
 So the terms list only values that `LEAST_GROUP` persons share, and as many persons lie at or beyond each edge of a bin.
+A key is not hidden from askers. So a number with many values becomes a key only if its name shows the need.
 """
 
 from __future__ import annotations
@@ -30,24 +31,42 @@ _TAIL: Final = 50
 """At least one person in so many lies beyond the outer edges."""
 _CATEGORY_CHARS_MAX: Final = 60
 _TWO_VALUES: Final = 2
+_ID_DIGITS: Final = 6
+"""Whole numbers of this length or longer may be identifiers under any name."""
+_YEARS: Final = range(1800, 2200)
 _ID: Final = "(id|identifier|key|nr|no|nbr|num|number|nummer|uuid|guid|pseudonym|hash)"
 _PERSON: Final = re.compile(
     f"({_ID} )?(pat|patient|patienten|person|subject|subj|usubj|participant|respondent|customer|client|student|user"
     f"|member|employee|individual)( ?({_ID}|code))?|pid|mrn|seqn|pseudonym"
 )
 _IDENTIFIER: Final = re.compile(f"(.* )?{_ID}|id .*|(case|visit|record|study|encounter)id")
+_MAY_BE_PERSON: Final = re.compile(f"((case|record|fall) ?)?{_ID}")
+_AGE_OR_TIME: Final = re.compile(
+    "(.* )?((rid)?age(yrs?|years?|dx)?|(lebens|aufnahme|diagnose|erkrankungs)?alter)( .*)?"
+    r"|(?!.*\b(per|pro|im|last|past) )(.* )?((birth)?year|yr|month|date|\w*(jahr|jahrgang|monat|datum))( (of|at) .*)?"
+    "|(year|jahr|month|monat) .*"
+)
+_CODE: Final = re.compile(
+    "(.* )?(zip|zipcode|postcode|plz|postleitzahl|ward|station|department|abteilung|site|standort|cent(er|re)|zentrum"
+    "|hospital|clinic|klinik|region|state|county|district|country|(bundes)?land|(land)?kreis|bezirk|stage|stadium"
+    r"|group|category|type|\w*(gruppe|kategorie|schl(ü|ue)ssel)|typ|code|icd|drg)"
+)
 _ROW_NUMBER: Final = re.compile("|unnamed|index( level)?|row( ?names?)?")
 _FREE_TEXT: Final = re.compile("(.* )?(notes?|comments?|remarks?|text|bemerkung(en)?|notiz(en)?)")
 
 
 @dataclass(slots=True)
 class ProposedTable:
-    """Keys and measures, each with its value in TOML, and the other columns, each with the reason."""
+    """Keys and measures, each with its value in TOML, and the other columns, each with the reason.
+
+    `unlisted` are the keys with a few codes that the terms do not list, because too few persons share one code.
+    """
 
     person: str | None
     keys: dict[str, str] = field(default_factory=dict[str, str])
     measures: dict[str, str] = field(default_factory=dict[str, str])
     left_out: dict[str, str] = field(default_factory=dict[str, str])
+    unlisted: list[str] = field(default_factory=list[str])
 
 
 def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> ProposedTable:
@@ -67,12 +86,12 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
             raise ConfigError(" ".join(fitted.misfits.values()))
         persons = fitted.table[0]
     for name in (name for name in sample.column_names if name != proposed.person):
-        if reason := personal.get(name) or _unfit_name(name):
+        if reason := personal.get(name) or _unfit_name(name, sample[name], proposed.person):
             proposed.left_out[name] = reason
             continue
         values, column_type = _typed(sample[name])
         pairs = pa.table({"value": values, "person": persons}).drop_null()
-        if reason := _unfit_values(pairs, column_type):
+        if reason := _unfit_identifier(name, pairs, column_type) or _unfit_values(pairs, column_type):
             proposed.left_out[name] = reason
         else:
             _propose_column(proposed, name, pairs, column_type)
@@ -108,7 +127,7 @@ def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
     ]
     if len(likely) == 1:
         return likely[0]
-    possible = (name for name in names if name in personal or _is_identifier(name))
+    possible = (name for name in names if name in personal or _may_identify(name, sample[name]))
     repeating = (name for name in possible if _count_distinct(sample[name]) < len(sample[name].drop_null()))
     if unclear := likely or list(repeating):
         raise ConfigError(
@@ -122,11 +141,23 @@ def _is_identifier(name: str) -> bool:
     return any(pattern.fullmatch(_name_as_words(name)) for pattern in (_PERSON, _IDENTIFIER))
 
 
-def _unfit_name(name: str) -> str:
+def _may_identify(name: str, cells: Any) -> bool:
+    """Whether the column may identify persons. A few codes that many rows share, as in `lesion_number`, do not."""
+    if _MAY_BE_PERSON.fullmatch(_name_as_words(name)):
+        return True
+    if _count_distinct(cells) <= min(LISTED_MAX, len(cells) // LEAST_GROUP):
+        return False
+    return _is_identifier(name)
+
+
+def _unfit_name(name: str, cells: Any, person: str | None) -> str:
+    words = _name_as_words(name)
+    # Without the person's column, one person's rows would look like persons who share a value.
+    names_person = person is None and (_PERSON.fullmatch(words) or _MAY_BE_PERSON.fullmatch(words))
     reasons = {
-        "an identifier": _is_identifier(name),
-        "a row number": _ROW_NUMBER.fullmatch(_name_as_words(name)) and not name.isdecimal(),
-        "free text": _FREE_TEXT.fullmatch(_name_as_words(name)),
+        "an identifier": names_person and _count_distinct(cells) > _TWO_VALUES,
+        "a row number": _ROW_NUMBER.fullmatch(words) and not name.isdecimal(),
+        "free text": _FREE_TEXT.fullmatch(words),
     }
     return next((reason for reason, applies in reasons.items() if applies), "")
 
@@ -150,6 +181,27 @@ def _typed(cells: Any) -> tuple[Any, str]:
     return cells, ""
 
 
+def _unfit_identifier(name: str, pairs: Any, column_type: str) -> str:
+    if not column_type:
+        return ""
+    distinct = _count_distinct(pairs["value"])
+    holders = len(pairs.group_by(["value", "person"]).aggregate([]))
+    if _is_identifier(name):
+        return "an identifier" if holders < LEAST_GROUP * distinct else ""
+    if not _is_whole(pairs, column_type):
+        return ""
+    if holders > distinct:
+        return ""
+    lengths = pc.unique(pc.utf8_length(as_text(pairs["value"]))).to_pylist()
+    if len(lengths) != 1:
+        return ""
+    return "an identifier" if lengths[0] >= _ID_DIGITS else ""
+
+
+def _is_whole(pairs: Any, column_type: str) -> bool:
+    return pairs["value"].type.scale == 0 if column_type == "decimal" else column_type == "integer"
+
+
 def _unfit_values(pairs: Any, column_type: str) -> str:
     values = pairs["value"]
     if not len(values):
@@ -169,19 +221,49 @@ def _unfit_values(pairs: Any, column_type: str) -> str:
 def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type: str) -> None:
     shared = pairs.group_by("value").aggregate([("person", "count_distinct")])
     places = f", places = {pairs['value'].type.scale}" if column_type == "decimal" else ""
-    is_measure = column_type in ("integer", "decimal", "float") and len(shared) > _TWO_VALUES
+    is_whole = _is_whole(pairs, column_type)
+    is_key, is_measure = _roles(name, column_type, len(shared), is_whole=is_whole)
 
     def entry(more: str) -> str:
         return f'{{ type = "{column_type}"{more} }}' if more else quote(column_type)
 
     if is_measure:
-        proposed.measures[name] = entry(places + _bins(pairs, is_whole=column_type == "integer"))
-    if column_type == "integer" or not is_measure:
+        proposed.measures[name] = entry(places + _bins(pairs, is_whole=is_whole))
+    if is_key:
         proposed.keys[name] = entry(places)
-    is_common = pc.min(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
     # A single value, such as the name of the site, differs elsewhere.
-    if all((column_type == "text", is_common, 1 < len(shared) <= LISTED_MAX)):
-        proposed.keys[name] = f"[{', '.join(map(quote, sorted(shared['value'].to_pylist())))}]"
+    if not 1 < len(shared) <= LISTED_MAX:
+        return
+    values = sorted(shared["value"].to_pylist())
+    is_common = pc.min(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
+    if all((column_type == "text", is_common)):
+        proposed.keys[name] = f"[{', '.join(map(quote, values))}]"
+    if not is_whole:
+        return
+    # A list of years would refuse the rows of the next year.
+    if all(int(value) in _YEARS for value in values):
+        return
+    if is_common:
+        codes = f"[{', '.join(map(str, values))}]"
+        proposed.keys[name] = entry(f"{places}, values = {codes}") if places else codes
+    else:
+        proposed.unlisted.append(name)
+
+
+def _roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tuple[bool, bool]:
+    """Whether a column is a key, and whether it is a measure."""
+    if column_type not in ("integer", "decimal", "float"):
+        return True, False
+    if distinct <= _TWO_VALUES:
+        return True, False
+    if all((is_whole, distinct <= LISTED_MAX)):
+        return True, True
+    if _is_identifier(name):
+        return True, False
+    if _AGE_OR_TIME.fullmatch(_name_as_words(name)):
+        return True, True
+    is_code = is_whole and bool(_CODE.fullmatch(_name_as_words(name)))
+    return is_code, not is_code
 
 
 def _bins(pairs: Any, *, is_whole: bool) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from comity.node.coalition.personal_names import looking_personal
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import LEAST_GROUP
 from comity.protocol.writing.identifiers import ClassName, Code, has_form
 
 if TYPE_CHECKING:
@@ -43,6 +44,12 @@ def proposed_tables(
         if table.left_out:
             columns = ", ".join(f"{named(column)} ({reason})" for column, reason in table.left_out.items())
             notes.append(f"{name}: the terms leave out {columns}.")
+        if table.unlisted:
+            notes.append(
+                f"{name}: the codes of {', '.join(map(named, table.unlisted))} are not listed, and so not checked:"
+                f" fewer than {LEAST_GROUP} persons of the sample share one of the codes."
+                " Agree on the codes with all sites, or list them in the terms."
+            )
     return text, notes
 
 

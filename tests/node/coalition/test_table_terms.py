@@ -124,7 +124,7 @@ def test_a_sample_gives_terms_without_rare_values_and_extremes():
     assert [(c.name, c.type, c.key, c.measure, c.values, c.edges[-1:]) for c in terms.columns] == [
         ("ward", "text", True, False, (), ()),
         ("sex", "text", True, False, ("F", "M"), ()),
-        ("died", "integer", True, False, (), ()),
+        ("died", "integer", True, False, ("0", "1"), ()),
         ("age", "integer", True, True, (), ("74",)),
         ("day", "date", True, False, (), ()),
         ("area", "text", True, False, ("00", "01", "02"), ()),

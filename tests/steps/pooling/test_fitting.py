@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
@@ -70,6 +71,57 @@ def test_unlisted_values_need_a_mapping() -> None:
         None,
         None,
     ]
+
+
+def pasted(advice: str) -> dict[str, str]:
+    """The mapping of the last options that some advice names."""
+    return dict(re.findall(r"--value a:(\S+)=([^\s`]*)", re.findall("`--value .*?`", advice)[-1]))
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        ([2, 1, None], [1, 0, None]),
+        ([2.0, 1.0], [1, 0]),
+        (["02", "01", "1.0", "NA"], [1, 0, 0, None]),
+        ([-1, 0], [0, 1]),
+        ([0, 1, 9, 99], [0, 1, None, None]),
+    ],
+)
+def test_the_advice_for_other_codes_works_when_pasted(cells: Any, expected: list[Any]) -> None:
+    advice = fitted("integer", cells, ("0", "1")).misfits["a"]
+    assert fitted("integer", cells, ("0", "1"), **pasted(advice)).table["a"].to_pylist() == expected
+
+
+def test_codes_without_an_evident_order_are_mapped_by_their_meaning() -> None:
+    def advice(cells: Any, **mapping: str) -> str:
+        return fitted("integer", cells, ("0", "1"), **mapping).misfits["a"]
+
+    assert pasted(advice([1, 2, 9])) == dict.fromkeys(["1", "2", "9"], "THEIRS")
+    assert pasted(advice([1, 2, 9], **{"9": ""})) == {"1": "0", "2": "1"}
+    assert "`--value a:2=THEIRS`" in advice([1, 2], **{"1": "0"})
+    assert "the terms want one of '0', '1'" in advice(["F", "M"])
+
+
+@pytest.mark.parametrize("encoding", ["", "cp1250"])
+@pytest.mark.parametrize(
+    ("beginning", "kind"),
+    [
+        (b"<stata_dta>", "a Stata file"),
+        (b"\x72\x02\x01\x00", "a Stata file"),
+        (b"$FL2@(#) IBM SPSS", "an SPSS file"),
+        (bytes(12) + b"\xc2\xea\x81\x60", "a SAS file"),
+        (b"HEADER RECORD*******LIBRARY", "a SAS file"),
+        (b"PK\x03\x04", "an Excel workbook"),
+        (b"\xd0\xcf\x11\xe0", "an Excel workbook"),
+    ],
+)
+def test_a_file_of_another_program_is_refused_as_such(
+    tmp_path: Path, beginning: bytes, kind: str, encoding: str
+) -> None:
+    (tmp_path / "t").write_bytes(beginning + b"\x81\x8d" * 50)
+    with pytest.raises(ConfigError, match=f": the file is {kind}.* the table as CSV$"):
+        read_offered(tmp_path / "t", encoding)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])

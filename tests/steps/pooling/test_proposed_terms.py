@@ -1,0 +1,101 @@
+"""The roles that a sample's numbers get in proposed terms, by their values and their names."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.node.cli.membership.sample_tables import proposed_tables
+from comity.node.coalition.governance_files import read_policy
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.terms import Terms
+from comity.steps.tables.arrow import pa, pq
+
+ROWS = range(200)
+PATIENTS = [f"p{row // 2}" for row in ROWS]
+MANY = [40 + row * 7 % 61 for row in ROWS]
+
+
+def proposed(folder: Path, columns: dict[str, Any], *persons: str) -> tuple[Terms, str]:
+    """The terms as a policy reads them, and the notes."""
+    pq.write_table(pa.table({"sex": ["F", "F", "M", "M"] * 50, **columns}), folder / "t.parquet")
+    text, notes = proposed_tables([str(folder / "t.parquet")], persons, "")
+    (folder / "policy.toml").write_text(text, encoding="utf-8")
+    return read_policy(folder / "policy.toml").policy.tables[0], " ".join(notes)
+
+
+def roles(folder: Path, name: str, cells: Any) -> str:
+    terms, notes = proposed(folder, {"patient_id": PATIENTS, name: cells})
+    column = terms.column(name)
+    if column is None:
+        return notes.rpartition("(")[2].removesuffix(").")
+    return " ".join([*["key"] * column.key, *["measure"] * column.measure, *column.values])
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "expected"),
+    [
+        ("died", [row % 2 for row in ROWS], "key 0 1"),
+        ("died", [1.0, 2.0, None, 2.0] * 50, "key 1 2"),
+        ("died", [Decimal(row % 2) for row in ROWS], "key 0 1"),
+        ("grade", [row % 3 * 5 for row in ROWS], "key measure 0 5 10"),
+        ("score", [row % 13 for row in ROWS], "measure"),
+        ("dose", [row % 3 / 2 for row in ROWS], "measure"),
+        ("year", [2020 + row % 4 for row in ROWS], "key measure"),
+        ("age", [age + 0.5 for age in MANY], "key measure"),
+        ("lesion_number", [row % 5 for row in ROWS], "key measure 0 1 2 3 4"),
+        ("hospital_id", [row // 10 for row in ROWS], "key"),
+        ("family_id", [row // 8 for row in ROWS], "an identifier"),
+        ("visit_id", [f"v{row}" for row in ROWS], "an identifier"),
+        ("kvn", [10_000_000 + 7919 * row for row in ROWS], "an identifier"),
+        ("kvn", [10_000_000 + 7919 * (row // 2) for row in ROWS], "an identifier"),
+        ("income", [90_000 + 7919 * row for row in ROWS], "measure"),
+        ("weight", [2_000 + 7 * row for row in ROWS], "measure"),
+    ],
+)
+def test_values_decide_the_roles(tmp_path: Path, name: str, cells: Any, expected: str) -> None:
+    assert roles(tmp_path, name, cells) == expected
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        (
+            "pulse dosage ward_days survival_months pack_years visits_per_year Kosten_pro_Jahr Gehalt",
+            "measure",
+        ),
+        ("age AgeAtDiagnosis age_years Alter year_of_diagnosis Aufnahmejahr month", "key measure"),
+        ("zip ward site region tumor_stage PLZ Station Landkreis", "key"),
+    ],
+)
+def test_a_number_with_many_values_is_a_key_only_by_its_name(
+    tmp_path: Path, names: str, expected: str
+) -> None:
+    for name in names.split():
+        assert roles(tmp_path, name, MANY) == expected, name
+
+
+def test_a_rare_code_is_not_listed_and_the_inviter_is_told(tmp_path: Path) -> None:
+    """Eight rows have the code 77, but only four persons."""
+    grades = [77 if row < 8 else row % 2 for row in ROWS]
+    terms, notes = proposed(tmp_path, {"patient_id": PATIENTS, "grade": grades})
+    assert [(column.key, column.values) for column in terms.columns[1:]] == [(True, ())]
+    assert "the codes of grade are not listed, and so not checked" in notes
+    assert "77" not in notes + (tmp_path / "policy.toml").read_text(encoding="utf-8")
+
+
+def test_a_few_shared_numbers_are_not_taken_for_the_person(tmp_path: Path) -> None:
+    lesions = {"lesion_number": [row % 5 for row in ROWS]}
+    assert proposed(tmp_path, lesions)[0].person is None
+    assert proposed(tmp_path, {"id": list(ROWS), **lesions})[0].names == ["id", "sex", "lesion_number"]
+
+
+@pytest.mark.parametrize("name", ["id", "case_no"])
+def test_the_ids_of_a_few_persons_with_many_rows_are_never_listed(tmp_path: Path, name: str) -> None:
+    ids = {name: [row % 10 for row in ROWS]}
+    with pytest.raises(ConfigError, match=f"{name} may identify a person"):
+        proposed(tmp_path, ids)
+    assert proposed(tmp_path, ids, "none")[0].names == ["sex"]
