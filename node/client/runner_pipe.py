@@ -137,6 +137,7 @@ class OfferedData(msgspec.Struct, frozen=True):
         stamp: differs when the data do.
         purpose: the only purpose of the offer's coalition; otherwise empty.
         memory, key: the file with the rows behind earlier answers, and the key by which rows are hashed.
+        cut: the name of the offer's data cut in the memory; empty if it has none.
     """
 
     form: OfferForm
@@ -148,13 +149,16 @@ class OfferedData(msgspec.Struct, frozen=True):
     purpose: str
     memory: str
     key: bytes
+    cut: str = ""
 
 
 class CheckOffer(msgspec.Struct, frozen=True, tag=True):
-    """Compare an offered table with its terms."""
+    """Compare an offered table with its terms. With `new_cut`, its data cut is made of the present rows."""
 
     data: OfferedData
+    least_group: int
     new_memory: bool = False
+    new_cut: bool = False
 
 
 class Recall(msgspec.Struct, frozen=True, tag=True):
@@ -178,6 +182,7 @@ class MakeAnswer(msgspec.Struct, frozen=True, tag=True):
     least_group: int
     needs_approval: bool
     let_go: bool
+    is_fifth_edition: bool
 
 
 class Remember(msgspec.Struct, frozen=True, tag=True):
@@ -200,7 +205,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
         context, walls: the measurement of the runner, and what confines its sandbox.
         worn: whether the sandbox is to be replaced, because it is near a limit. From a runner: it has not done the job,
             because its project is outdated, and a new runner has to do it.
-        misfits, assumptions, withheld, persons, lacks_memory, file: about an offered table, and its answer.
+        misfits and all later fields: about an offered table, and its answer.
     """
 
     code: str = ""
@@ -223,6 +228,9 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     assumptions: list[str] = []
     withheld: list[tuple[str, str, str]] = []
     persons: int = 0
+    waiting_rows: int = 0
+    figures_held: dict[str, int] = {}
+    figures_max: int = 0
     lacks_memory: bool = False
     file: FiguresFile | None = None
 

@@ -34,6 +34,7 @@ from comity.node.home.home import Home
 from comity.node.intents.work.copies import releasable_to
 from comity.node.intents.work.out_of_date_versions import last_withdrawal
 from comity.node.pooling import offers
+from comity.protocol.deciding.editions import Edition
 from comity.protocol.exchange.frames import AnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX
 
@@ -163,6 +164,7 @@ def _job(
         least_group=offer.body.least_group,
         needs_approval=bool(approvals_under(core.holdings, offer)),
         let_go=let_go,
+        is_fifth_edition=core.holdings.edition < Edition.SIXTH,
     )
 
 

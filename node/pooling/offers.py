@@ -91,6 +91,7 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
         tuple(sorted(set(form.askers))),
         form.approval or None,
         tuple(form.lacks),
+        cut=core.clock.now() if form.cut else None,
     )
     try:
         return msgspec.convert(msgspec.structs.asdict(offer), Offer), memory is None
@@ -174,7 +175,8 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     table = _own_usable_table(core, asset) if form.asset else None
     state = table.ids() if table is not None else _file_state(Path(form.file))
     # Another reading of the same bytes is another table. Offers without these options keep their stamps.
-    stamp = sha256(encode([asset, state, *filter(None, (form.encoding, form.time_zone))]))
+    cut = f"{core.coalition.hex()} {form.table} {offer.cut}" if offer.cut else ""
+    stamp = sha256(encode([asset, state, *filter(None, (form.encoding, form.time_zone, cut))]))
     data_keys.make_secret(home)
     return OfferedData(
         form=form,
@@ -186,6 +188,7 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
         purpose=purpose_of(core, ""),
         memory=str(memory_of(core, home, offer)),
         key=data_keys.derived_key(home, "rows behind answers"),
+        cut=cut,
     )
 
 

@@ -85,7 +85,13 @@ def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)
     rows, persons = checked.rows_made, checked.persons
-    return OwnOffer(table, core.name, source, entry, problems, rows, persons, form, checked.assumptions)
+    offered = OwnOffer(table, core.name, source, entry, problems, rows, persons, form, checked.assumptions)
+    return replace(
+        offered,
+        waiting_rows=checked.waiting_rows,
+        figures_held=checked.figures_held,
+        figures_max=checked.figures_max,
+    )
 
 
 def question_entries(

@@ -79,7 +79,9 @@ class Site:
             body, is_new = await service.call(offers.drafted, core, self.home, form)
             data = await service.call(offers.data_of, core, self.home, form, body)
             try:
-                done = await self._runners.do(POOL, CheckOffer(data, new_memory=is_new))
+                done = await self._runners.do(
+                    POOL, CheckOffer(data, body.least_group, new_memory=is_new, new_cut=form.cut)
+                )
                 if done.code or done.misfits:
                     reasons = done.misfits or [failure_of(done)]
                     raise offers.refused("\n".join(["nothing is offered.", *reasons, *done.assumptions]))
@@ -110,13 +112,17 @@ class Site:
                 raise offers.refused(
                     failure_of(done) or f"the memory of {form.table} is whole, so there is no loss to accept"
                 )
-            data = await service.call(offers.data_behind, core, self.home, offer)
-            recalls = await service.call(answers.recalls, core, self.home, offer.body.memory)
+            own_form = (await service.call(offers.data_behind, core, self.home, offer)).form
+            cut = await service.call(core.clock.now) if own_form.cut else None
+            body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
+            data = await service.call(offers.data_of, core, self.home, own_form, body)
             # The record comes first: no memory begins anew without it.
-            body = msgspec.structs.replace(offer.body, forgets=True)
-            offer = await service.call(offers.publish, core, self.home, data.form, body)
+            offer = await service.call(offers.publish, core, self.home, own_form, body)
             try:
-                done = await self._runners.do(POOL, CheckOffer(data, new_memory=True))
+                done = await self._runners.do(
+                    POOL, CheckOffer(data, body.least_group, new_memory=True, new_cut=own_form.cut)
+                )
+                recalls = await service.call(answers.recalls, core, self.home, body.memory)
                 for recall in recalls:
                     if failure := failure_of(await self._runners.do(POOL, recall)):
                         raise offers.refused(f"the memory stays lost: {failure}")
@@ -133,7 +139,7 @@ class Site:
             return Done("offer_refused", f"{ended}: offer the table again")
         try:
             data = await service.call(offers.data_behind, core, self.home, offer)
-            return await self._runners.do(POOL, CheckOffer(data))
+            return await self._runners.do(POOL, CheckOffer(data, offer.body.least_group))
         except Refused as refusal:
             return Done(refusal.code, refusal.message, private=refusal.hint)
 

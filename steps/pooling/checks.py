@@ -12,15 +12,19 @@ from typing import Any, Final
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from comity.protocol.pooling.figures import (
     ANSWER_BYTES_MAX,
+    FIFTH_EDITION_CAUSES,
     GROUPS_MAX,
     Answer,
     Bins,
+    Cause,
     Cell,
     Count,
     Figure,
+    Group,
     Plan,
     QuestionError,
     Row,
@@ -28,11 +32,12 @@ from comity.protocol.pooling.figures import (
     Withheld,
 )
 from comity.steps.pooling.bin_runs import bin_runs
-from comity.steps.pooling.cell_ranges import Checker
-from comity.steps.pooling.layers import COUNTS, Array, Cells, Layer, Range, Unit
+from comity.steps.pooling.cell_ranges import on_grid
+from comity.steps.pooling.layers import GROUPS, PERSONS, Array, Cells
 from comity.steps.pooling.measures import Measure, is_dominated
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.subtraction import Basis, Checker, Claim
 from comity.steps.tables.duckdb_types import quoted
 from comity.steps.tables.pandas_types import pd
 
@@ -40,13 +45,14 @@ WITHHELD_MAX: Final = 200
 """Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
 _SOLVABLE_VALUES: Final = 3
 """A count, a sum and a sum of squares tell how often each of so many known values occurs."""
-_ORDER: Final = ("rows", "values", "persons", "sum", "squares", "bins")
-"""If two figures of one answer conflict, the later kind gives way."""
-_COUNTS: Final = _ORDER[:3]
+_COUNTS: Final = ("rows", "values", "persons")
 _REASONS: Final = {
-    "threshold": "too few persons determine it, alone or beside another figure",
-    "earlier": "beside an earlier answer, it would reveal a small group",
+    "threshold": "too few persons are behind it",
+    "values": "two persons dominate its values, or nearly all values are equal",
+    "remainder": "with the table's total and the other groups, it would reveal a small group",
+    "earlier": "beside earlier answers, it would reveal a small group",
     "memory": "the memory of earlier answers is lost or full, or does not recognise the table",
+    "full": "the memory, or this answer, has its most figures of this kind",
 }
 _FEWER_GROUPS: Final = "group by fewer keys or wider bins, or add a filter"
 
@@ -69,7 +75,7 @@ def draft_answer(
     """Answer a plan. Without a usable memory, counts leave as ranges and other figures stay.
 
     Args:
-        let_go: skip the comparison with earlier answers. It changes nothing else.
+        let_go: test the figures without earlier answers and the table's total. It changes nothing else.
 
     Raises:
         QuestionError: a column does not fit the terms, or the answer is too large.
@@ -80,30 +86,45 @@ def draft_answer(
                 f"the site cannot offer the column {name!r}: ask without it, or ask other sites"
             )
     least = max(least, table.terms.least_group)
-    groups, texts = table.grouped(plan)
-    is_listed = groups.persons >= least
-    listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
-    if len(listed) > GROUPS_MAX:
-        raise QuestionError(f"the answer has more than {GROUPS_MAX:,} groups: {_FEWER_GROUPS}")
-    checker = _checker(table, memory, least, let_go=let_go)
-    figures = _Figures(table, plan, _listed_only(groups, is_listed), least, checker)
-    for figure in sorted(set(plan.figures), key=lambda figure: (_ORDER.index(figure.kind), figure.column)):
-        figures.add(figure)
-    rows = tuple(
-        Row(label, tuple(figures.cells[figure][cell] for figure in plan.figures))
-        for cell, label in enumerate(_labels(groups, texts, listed), 1)
-    )
-    answer = Answer(plan, least, rows, no_others=table.terms.zeros and not len(small))
+    checker, totals = _checker(table, memory, least, let_go=let_go), _Groups(table, table.all_rows)
+    groupings: dict[tuple[str, tuple[Group, ...]], _Grouping] = {}
+    figures: list[_Figures] = []
+    for part in (plan, *plan.parts):
+        if (part.where, part.groups) not in groupings:
+            groupings[part.where, part.groups] = _Grouping(table, part, least)
+        figures.append(_Figures(table, part, groupings[part.where, part.groups], totals, least, checker))
+    if checker is not None:
+        checker.settle([claim for part in figures for claim in part.claims.values()])
+    rows, *parts = (part.rows() for part in figures)
+    no_others = table.terms.zeros and not figures[0].grouping.small
+    answer = Answer(plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons)
     if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
         raise QuestionError(f"the answer has more than {ANSWER_BYTES_MAX:,} bytes: {_FEWER_GROUPS}")
+    inexact = map(_inexact_lines, (answer, *map(answer.of_part, range(len(parts)))))
     small_groups = (
         (_group_text(label), "all figures", f"withheld: the group has fewer than {least} persons")
-        for label in _labels(groups, texts, small[: WITHHELD_MAX + 1])
+        for grouping in groupings.values()
+        for label in grouping.small
     )
-    withheld = list(islice(chain(_inexact_lines(answer), small_groups), WITHHELD_MAX + 1))
+    withheld = list(islice(chain(*inexact, small_groups), WITHHELD_MAX + 1))
     if len(withheld) > WITHHELD_MAX:
         withheld[WITHHELD_MAX - 1 :] = [("further groups", "further figures", "the list ends here")]
     return Draft(answer, withheld, checker.entry() if checker else b"")
+
+
+def in_fifth_edition(answer: Answer) -> Answer:
+    """The same answer with only those causes and fields that Comity 0.4 reads."""
+
+    def older(cell: Any) -> Any:
+        if isinstance(cell, Bins):
+            return Bins(tuple((last, older(count)) for last, count in cell.runs))
+        if isinstance(cell, Sum):
+            return cell
+        return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
+
+    rows = tuple(Row(row.group, tuple(map(older, row.cells))) for row in answer.rows)
+    # Only a later release asks for parts.
+    return answer if answer.parts else replace(answer, rows=rows, one_row_each=False)
 
 
 def _checker(table: SiteTable, memory: Memory | None, least: int, *, let_go: bool) -> Checker | None:
@@ -124,98 +145,171 @@ def _listed_only(groups: Cells, is_listed: Array) -> Cells:
     )
 
 
-class _Figures:
-    """The cells of each figure, by the numbers of the listed groups. A cell is withheld until a check lets it go."""
+class _Groups:
+    """Rows in their groups, and those of them that are behind the figures of a column."""
 
-    def __init__(
-        self, table: SiteTable, plan: Plan, groups: Cells, least: int, checker: Checker | None
-    ) -> None:
-        self._table, self._plan, self._groups = table, plan, groups
-        self._least, self._checker = least, checker
-        self._behind = {"": groups}
-        self.cells: dict[Figure, list[Cell]] = {
-            figure: [Withheld("threshold")] * groups.end for figure in plan.figures
-        }
+    def __init__(self, table: SiteTable, cells: Cells) -> None:
+        self._table, self.cells = table, cells
+        self._behind = {"": cells}
 
-    def add(self, figure: Figure) -> None:
-        behind, cells = self._rows_behind(figure.column), self.cells[figure]
-        passes = behind.persons >= self._least
-        if self._table.terms.zeros:
-            for cell in _numbers(behind.sizes == 0):
-                cells[cell] = self._zero(figure)
-        if not passes.any():
-            return
-        if figure.kind in _COUNTS:
-            self._add_count(figure, behind, passes)
-        elif self._checker is None:
-            for cell in _numbers(passes):
-                cells[cell] = Withheld("memory")
-        elif figure.kind == "sum":
-            self._add_sum(self._checker, figure, behind, passes)
-        elif figure.kind == "bins":
-            self._add_bins(self._checker, figure, behind, passes)
-
-    def _rows_behind(self, column: str) -> Cells:
+    def behind(self, column: str) -> Cells:
         if column not in self._behind:
-            groups, is_person = self._groups, column == self._table.terms.person
-            self._behind[column] = groups.where(
-                groups.person > 0 if is_person else self._table.filled[column][groups.rows]
+            cells, is_person = self.cells, column == self._table.terms.person
+            self._behind[column] = cells.where(
+                cells.person > 0 if is_person else self._table.filled[column][cells.rows]
             )
         return self._behind[column]
+
+
+class _Grouping(_Groups):
+    """The groups of a plan that have enough persons, with their `labels`. `small` are the labels of some others."""
+
+    def __init__(self, table: SiteTable, plan: Plan, least: int) -> None:
+        groups, texts = table.grouped(plan)
+        is_listed = groups.persons >= least
+        listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
+        if len(listed) > GROUPS_MAX:
+            raise QuestionError(f"the answer has more than {GROUPS_MAX:,} groups: {_FEWER_GROUPS}")
+        super().__init__(table, _listed_only(groups, is_listed))
+        self.labels, self.small = (
+            _labels(groups, texts, listed),
+            _labels(groups, texts, small[: WITHHELD_MAX + 1]),
+        )
+
+
+class _Figures:
+    """The cells of each figure of a plan, by the numbers of the listed groups.
+
+    A cell is withheld until it has passed the thresholds here, and its claim has passed the rule against subtraction.
+    """
+
+    def __init__(
+        self,
+        table: SiteTable,
+        plan: Plan,
+        grouping: _Grouping,
+        totals: _Groups,
+        least: int,
+        checker: Checker | None,
+    ) -> None:
+        self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
+        self._least, self._checker = least, checker
+        self._cells: dict[Figure, list[Cell]] = {
+            figure: [Withheld("threshold")] * grouping.cells.end for figure in plan.figures
+        }
+        self.claims: dict[Figure, Claim] = {}
+        for figure in plan.figures:
+            behind = grouping.behind(figure.column)
+            passes = behind.persons >= least
+            if table.terms.zeros:
+                self._set(figure, behind.sizes == 0, self._zero(figure))
+            if not passes.any():
+                continue
+            if checker is None:
+                self._without_memory(figure, passes)
+            elif figure.kind != "squares":
+                self.claims[figure] = self._claim(figure, passes)
+
+    def rows(self) -> tuple[Row, ...]:
+        """The rows of the answer, once the claims are settled."""
+        for figure, claim in self.claims.items():
+            behind = self.grouping.behind(figure.column)
+            if figure.kind in _COUNTS:
+                self._add_counts(figure, claim)
+                continue
+            for cell, cause in claim.causes.items():
+                self._withhold(figure, np.arange(behind.end) == cell, cause)
+            if not claim.exact.any():
+                continue
+            if figure.kind == "sum":
+                self._add_sums(figure, behind, claim.exact)
+                continue
+            measure, leaving = self._table.measures[figure.column], behind.where(behind.spread(claim.exact))
+            for cell, runs in bin_runs(measure, leaving, self._least).items():
+                self._cells[figure][cell] = runs
+        return tuple(
+            Row(label, tuple(self._cells[figure][cell] for figure in self._plan.figures))
+            for cell, label in enumerate(self.grouping.labels, 1)
+        )
+
+    def _set(self, figure: Figure, is_chosen: Array, content: Cell) -> None:
+        for cell in _numbers(is_chosen):
+            self._cells[figure][cell] = content
+
+    def _withhold(self, figure: Figure, is_chosen: Array, cause: Cause) -> None:
+        """Squares never leave without their sum."""
+        self._set(figure, is_chosen, Withheld(cause))
+        if figure.kind == "sum" and Figure("squares", figure.column) in self._cells:
+            self._set(Figure("squares", figure.column), is_chosen, Withheld(cause))
 
     def _zero(self, figure: Figure) -> Cell:
         column = self._table.terms.column(figure.column)
         if column and figure.kind == "bins":
-            return Bins(((len(column.edges), _exact(0)),))
-        return _exact(0) if figure.kind in _COUNTS else Sum("0", "0")
+            return Bins(((len(column.edges), _count(0, 0)),))
+        return _count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
 
-    def _add_count(self, figure: Figure, behind: Cells, passes: Array) -> None:
-        checker, measure = self._checker, self._table.measures.get(figure.column)
+    def _counts(self, figure: Figure) -> list[int]:
+        behind = self.grouping.behind(figure.column)
         counts: list[int] = (behind.persons if figure.kind == "persons" else behind.sizes).tolist()
-        ranges: dict[int, Range]
-        if checker is None:
-            lows = (count - count % self._least for count in counts)
-            ranges = {cell: (low, low + self._least, "memory") for cell, low in enumerate(lows)}
-        else:
-            families = (*measure.families("sum"), *measure.families("bins")) if measure else ()
-            unit: Unit = "values"
-            if measure is None or measure.column.key:
-                families, unit = (COUNTS, *families), "persons" if figure.kind == "persons" else "rows"
-            ranges = checker.settle([checker.layer(behind, passes, families, unit)], as_ranges=True)
-        for cell in _numbers(passes):
-            low, high, cause = ranges.get(cell) or (counts[cell], counts[cell], "")
-            self.cells[figure][cell] = Count(str(low), None if high is None else str(high), cause)
+        return counts
 
-    def _add_sum(self, checker: Checker, figure: Figure, behind: Cells, passes: Array) -> None:
-        """Add a sum, and its squares if the plan has them. Squares never leave without their sum."""
-        measure, zeros = self._table.measures[figure.column], self._table.terms.zeros
-        if measure.has_two_values:
+    def _without_memory(self, figure: Figure, passes: Array) -> None:
+        if figure.kind not in _COUNTS:
+            self._set(figure, passes, Withheld("memory"))
             return
-        passes &= ~is_dominated(behind, measure.values[behind.rows], zeros=zeros)
-        expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
-        if any(quoted(figure.column) in sql for sql in expressions):
-            passes &= ~self._counts_a_rare_value(measure, behind)
-        layers: list[Layer] = []
+        counts = self._counts(figure)
+        for cell in _numbers(passes):
+            self._cells[figure][cell] = _count(*on_grid(counts[cell], self._least, self._least, "memory"))
+
+    def _claim(self, figure: Figure, passes: Array) -> Claim:
+        """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
+        behind, all_rows = self.grouping.behind(figure.column), self._totals.cells
+        group, measure = Basis(GROUPS, self.grouping.cells, all_rows), self._table.measures.get(figure.column)
+        if figure.kind == "persons":
+            return Claim([group, Basis(PERSONS, behind, all_rows)], passes)
+        if measure is None:
+            return Claim([Basis(GROUPS, behind, all_rows)], passes)
+        total = self._totals.behind(figure.column)
+        claim = Claim([group, Basis(measure.kind("sum"), behind, total, measure.hashes)], passes)
+        if figure.kind != "sum":
+            return claim
+        is_telling = self._has_telling_values(measure, behind)
         if measure.is_unusual is not None:
-            unusual = behind.where(measure.is_unusual[behind.rows])
-            passes &= (unusual.sizes == 0) | (unusual.persons >= self._least)
-            families = measure.families("unusual") + ((COUNTS,) if measure.column.key else ())
-            layers.append(
-                checker.layer(unusual, passes & (unusual.sizes > 0), families, "values", measure.hashes)
-            )
-        layer = checker.layer(behind, passes, measure.families("sum"), "values", measure.hashes)
-        held = checker.settle([layer, *layers], as_ranges=False)
+            unusual, of_all = (cells.where(measure.is_unusual[cells.rows]) for cells in (behind, total))
+            is_telling |= (unusual.sizes > 0) & (unusual.persons < self._least)
+            claim.bases.append(Basis(measure.kind("unusual"), unusual, of_all, measure.hashes))
+        self._withhold(figure, passes & is_telling, "values")
+        claim.exact &= ~is_telling
+        return claim
+
+    def _has_telling_values(self, measure: Measure, behind: Cells) -> Array:
+        if measure.has_two_values:
+            return np.ones(behind.end, bool)
+        is_telling = is_dominated(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
+        expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
+        if any(quoted(measure.column.name) in sql for sql in expressions):
+            is_telling |= self._counts_a_rare_value(measure, behind)
+        return is_telling
+
+    def _add_counts(self, figure: Figure, claim: Claim) -> None:
+        counts = self._counts(figure)
+        for cell in _numbers(claim.exact):
+            self._cells[figure][cell] = _count(counts[cell], counts[cell])
+        for cell, bounds in self._checker.ranges(claim).items() if self._checker else ():
+            self._cells[figure][cell] = _count(*bounds)
+
+    def _add_sums(self, figure: Figure, behind: Cells, leaves: Array) -> None:
+        measure = self._table.measures[figure.column]
         totals = measure.totals(behind)
-        outcomes = [(figure, passes, list(map(measure.total_text, totals)))]
-        if (of_squares := Figure("squares", figure.column)) in self.cells:
+        for cell in _numbers(leaves):
+            self._cells[figure][cell] = Sum(measure.total_text(totals[cell]), str(behind.sizes[cell]))
+        if (of_squares := Figure("squares", figure.column)) in self._cells:
             squares = measure.squared_deviations(behind, totals)
-            is_spread = passes & ~is_dominated(behind, squares, zeros=zeros)
-            outcomes.append((of_squares, is_spread, measure.squares_texts(behind, squares)))
-        for outcome, leaves, texts in outcomes:
-            for cell in _numbers(leaves):
-                self.cells[outcome][cell] = Sum(texts[cell], str(behind.sizes[cell]))
-            for cell, (_, _, cause) in held.items():
-                self.cells[outcome][cell] = Withheld(cause)
+            is_spread = leaves & ~is_dominated(behind, squares, zeros=self._table.terms.zeros)
+            self._set(of_squares, leaves, Withheld("values"))
+            texts = measure.squares_texts(behind, squares)
+            for cell in _numbers(is_spread):
+                self._cells[of_squares][cell] = Sum(texts[cell], str(behind.sizes[cell]))
 
     def _counts_a_rare_value(self, measure: Measure, behind: Cells) -> Array:
         """For each group, whether its sum tells how often a rare value occurs, as that of the ages 40 and 99 would."""
@@ -226,25 +320,14 @@ class _Figures:
         has_rare = np.bincount(groups[persons < self._least], minlength=behind.end) > 0
         return has_rare & (np.bincount(groups, minlength=behind.end) <= _SOLVABLE_VALUES)
 
-    def _add_bins(self, checker: Checker, figure: Figure, behind: Cells, passes: Array) -> None:
-        measure = self._table.measures[figure.column]
-        # If a few values were corrected, the merged runs would show their bins.
-        layer = checker.layer(behind, passes, measure.families("bins"), "values", measure.hashes)
-        held = checker.settle([layer], as_ranges=False)
-        for cell, (_, _, cause) in held.items():
-            self.cells[figure][cell], passes[cell] = Withheld(cause), False
-        if passes.any():
-            for cell, runs in bin_runs(checker, measure, behind.where(behind.spread(passes))).items():
-                self.cells[figure][cell] = Bins(tuple((last, _exact(count)) for last, count in runs))
-
 
 def _numbers(is_chosen: Array) -> list[int]:
     numbers: list[int] = np.flatnonzero(is_chosen).tolist()
     return numbers
 
 
-def _exact(count: int) -> Count:
-    return Count(str(count), str(count))
+def _count(low: int, high: int | None, cause: Cause = "") -> Count:
+    return Count(str(low), None if high is None else str(high), cause)
 
 
 def _labels(groups: Cells, texts: list[Any], cells: Array) -> list[tuple[str | None, ...]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -18,8 +18,25 @@ Unit: TypeAlias = Literal["rows", "persons", "values"]
 Range: TypeAlias = tuple[int, int | None, Cause]
 COUNTS: Final = "counts"
 """The family of all counts of rows and persons. Each measure has families of its own."""
-_SAMPLE_ROWS: Final = 512
-"""Rows in the sample of a layer with few cells. A larger sample only saves comparisons of all rows."""
+
+
+class Kind(NamedTuple):
+    """The figures that share a span. A measure has a family for each name under which the memory knows it."""
+
+    families: tuple[str, ...]
+    unit: Unit
+
+    def includes(self, layer: Layer) -> bool:
+        """A count of persons is also a figure of its group. Comity 0.4 has left layers with several kinds' families."""
+        if self.unit != "values":
+            return layer.families == self.families and self.unit in ("rows", layer.unit)
+        # Its runs of bins have no amounts, and enter no span.
+        of_bins = (family.replace("sum of", "bins of", 1) for family in self.families if layer.amounts)
+        return not {*self.families, *of_bins}.isdisjoint(layer.families)
+
+
+GROUPS: Final = Kind((COUNTS,), "rows")
+PERSONS: Final = Kind((COUNTS,), "persons")
 
 
 def mixed(numbers: Array) -> Array:
@@ -52,7 +69,7 @@ def distinct_pairs(cells: Array, persons: Array) -> tuple[Array, Array]:
     return pairs >> 32, pairs & 0xFFFFFFFF
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Cells:
     """Rows of a table with their cell and their person, ordered by both.
 
@@ -112,24 +129,16 @@ class Cells:
     def persons(self) -> Array:
         return self.identified.sizes
 
-    def sample(self, least: int) -> tuple[Array, Array]:
-        """The cells and rows of some persons from all over each cell: twice the least group, if the cell has them."""
-        taken = np.minimum(self.persons, max(2 * least, _SAMPLE_ROWS // self.end))
-        cell = np.repeat(np.arange(self.end), taken)
-        places = self.identified.bounds[cell] + ranks_in(taken) * self.persons[cell] // taken[cell]
-        return cell, self.identified.rows[places]
-
 
 class Layer(msgspec.Struct, frozen=True, dict=True):
     """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
 
     Attributes:
-        families: two layers are compared if they have a family in common.
-        unit: the meaning of its counts. `values` are the rows behind a figure about a measure.
+        families, unit: its `Kind`. The unit `values` counts the rows behind a figure about a measure.
         planes: names the stored array with the cell of each row number, see `packed`.
-        amounts: for a sum, names the stored array with the hash of the value of each row number.
+        amounts: for a measure, names the stored array with the hash of the value of each row number.
         totals: for each cell its rows, its count, and the sum of its mixed row numbers, which stands for its rows.
-        sampled: the cells and row numbers of `Cells.sample`.
+        sampled: empty, unless Comity 0.4 has written the layer.
         shown: for each cell, whether its exact figure leaves.
         ranges: the cells that leave as ranges.
     """
@@ -168,13 +177,6 @@ class Layer(msgspec.Struct, frozen=True, dict=True):
         """Equal for two cells that have the same count of the same rows."""
         return self.checksums + self.counts
 
-    @cached_property
-    def sample(self) -> Array:
-        return np.frombuffer(self.sampled, "<i4").reshape(2, -1)
-
-    def is_comparable(self, other: Layer) -> bool:
-        return not set(self.families).isdisjoint(other.families)
-
 
 def packed(labels: Array, end: int) -> bytes:
     """The cell of each row number, as one bitmap for each bit of a cell's number."""
@@ -188,10 +190,3 @@ def unpacked(planes: bytes, end: int, length: int) -> Array:
         labels += labels
         labels |= np.unpackbits(plane, count=length)
     return labels
-
-
-def cells_at(planes: bytes, end: int, numbers: Array) -> Array:
-    """The cells of some row numbers."""
-    bitmaps = np.frombuffer(planes, np.uint8).reshape((end - 1).bit_length(), -1)
-    bits = bitmaps.take(numbers >> 3, axis=1, mode="clip") >> (7 - (numbers & 7)).astype(np.uint8) & 1
-    return (1 << np.arange(len(bitmaps))) @ bits * (numbers < 8 * bitmaps.shape[1])

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import decimal
 import math
+from collections.abc import Callable
 from fractions import Fraction
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from comity.protocol.pooling.terms import Column
-from comity.steps.pooling.layers import Array, Cells, np
+from comity.steps.pooling.layers import Array, Cells, Kind, np
 
 DOMINANT_PERCENT: Final = 90
 """The two largest persons of a group hold at most so much of a sum."""
@@ -25,13 +26,14 @@ class Measure:
 
     Attributes:
         names: the names under which the memory knows the column.
-        hashes: the hash of the value of each row number.
         is_unusual: if most rows have one value, whether each row has another. A sum is then about those rows.
         has_two_values: whether its sum would be a count, which the checks of counts never see.
     """
 
-    def __init__(self, column: Column, cells: Any, names: tuple[str, ...], hashes: bytes) -> None:
-        self.column, self.names, self.hashes = column, names, hashes
+    def __init__(
+        self, column: Column, cells: Any, names: tuple[str, ...], hashed: Callable[[], bytes]
+    ) -> None:
+        self.column, self.names, self._hashed = column, names, hashed
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
         self.values: Array
@@ -46,8 +48,13 @@ class Measure:
         others = known[known != middle]
         self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
-    def families(self, kind: str) -> tuple[str, ...]:
-        return tuple(f"{kind} of {name}" for name in self.names)
+    def kind(self, span: Literal["sum", "unusual"]) -> Kind:
+        return Kind(tuple(f"{span} of {name}" for name in self.names), "values")
+
+    @cached_property
+    def hashes(self) -> bytes:
+        """The hash of the value of each row number."""
+        return self._hashed()
 
     @cached_property
     def bins(self) -> Array:

@@ -16,26 +16,29 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 import numpy as np
 from msgspec import msgpack
 
-from comity.steps.pooling.differences import Candidate, Comparison, Context
-from comity.steps.pooling.layers import Array, Layer
+from comity.steps.pooling.layers import Array, Kind, Layer, starts_of
 from comity.steps.pooling.row_numbers import Ledger
+from comity.steps.pooling.span_cache import Context, Spans, span_name
 from comity.steps.tables.pandas_types import pd
 
 MEMORY_BYTES_MAX: Final = 16 * 1024**3
 """About 20,000 different questions about a million rows."""
 LAYERS_MAX: Final = 100_000
-"""Different figures that have left. A new figure is compared with each of its family, which then takes a minute."""
+"""Different figures that have left. Each answer reads their sizes."""
 HOLD_S: Final = 15 * 86_400
 """A draft is held a day longer than its question can stay open."""
 _CACHED_BYTES: Final = 128 * 1_048_576
-"""Stored arrays that stay in RAM. Each question reads them all in turn, so the first ones stay."""
-_FORMAT: Final = 1
+"""Stored arrays that stay in RAM. They are read in turn, so the first ones stay."""
+_FORMAT: Final = 2
+"""Format 1 has the same tables. Its program, Comity 0.4, cannot compare the layers of this one."""
+_Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
+"""The type and the shape of each array of a cached span."""
 _SCHEMA: Final = f"""
 PRAGMA page_size = 32768;
 BEGIN;
@@ -50,7 +53,10 @@ COMMIT;
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen."""
+    """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen.
+
+    `has_passed` the rule against subtraction: a draft of Comity 0.4 has not.
+    """
 
     memory: bytes
     ledger: int
@@ -60,6 +66,7 @@ class Entry(msgspec.Struct, frozen=True):
     let_go: bool
     layers: list[Layer]
     arrays: dict[bytes, bytes]
+    has_passed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +85,7 @@ class Memory:
     def __init__(self, database: sqlite3.Connection, key: bytes, clock: Callable[[], float]) -> None:
         self._database, self.key, self._clock = database, key, clock
         self._layers: dict[bytes, Layer] = {}
-        self._owners: dict[tuple[int, int | None], tuple[Array, ...]] = {}
+        self._owners: dict[tuple[int, int | None], Array] = {}
         self._cached: dict[bytes, bytes] = {}
         self._cache_room = _CACHED_BYTES
         self.name = b""
@@ -105,6 +112,7 @@ class Memory:
             )
             memory = cls(database, key, clock)
             if memory._is_sound() and memory._accepts_key():
+                database.execute(f"PRAGMA user_version = {_FORMAT}")
                 cleanup.pop_all()
                 return memory
         return None
@@ -137,17 +145,21 @@ class Memory:
         """
         with self._database:
             self._drop_old_holds()
-            body = self._value("SELECT body FROM holds WHERE name = ?", name)
-            if body is None:
-                return self._value("SELECT 1 FROM committed WHERE name = ?", name) is not None
+        body = self._value("SELECT body FROM holds WHERE name = ?", name)
+        if body is None:
+            return self._value("SELECT 1 FROM committed WHERE name = ?", name) is not None
+        entry = msgpack.decode(body, type=Entry) if body else None
+        is_admitted = entry is None or self._admits(entry)
+        with self._database:
             self._database.execute("DELETE FROM holds WHERE name = ?", (name,))
             self._database.execute("DELETE FROM committed WHERE name = ?", (name,))
-            if body:
-                entry = msgpack.decode(body, type=Entry)
-                if not self._admits(entry):
-                    return False
+            if not is_admitted:
+                return False
+            if entry is not None:
                 self._remember(entry)
             self._database.execute("INSERT INTO committed VALUES (?)", (name,))
+        for spans in self._spans_of(entry).values() if entry else ():
+            spans.current()
         return True
 
     def encoded(self, entry: Entry) -> bytes:
@@ -167,22 +179,18 @@ class Memory:
         return [self._layers[name] for name in names]
 
     def context(self, entry: Entry) -> Context:
-        """The context in which the layers of an entry are compared."""
+        """The context in which the layers of an entry are tested."""
         if (entry.ledger, entry.person) not in self._owners:
             if entry.person is None:
                 owners = np.arange(1, len(self._read(b"present %d" % entry.ledger)) + 1)
             else:
                 hashes = self._column(entry.ledger, entry.person)
-                owners = (pd.factorize(hashes)[0] + 1) * (hashes > 0)
-            rows = np.bincount(owners, minlength=1).astype(np.int32)
-            starts, by_owner = np.append(0, np.cumsum(rows)), np.argsort(owners).astype(np.int32)
-            rows[1:] = np.sort(rows[1:])[::-1]
-            self._owners[entry.ledger, entry.person] = owners.astype(np.int32), by_owner, starts, rows
-        owners, by_owner, starts, rows = self._owners[entry.ledger, entry.person]
-        usual_rows = int(rows[entry.least :][:1].max(initial=1))
-        width = (entry.least - 1) << (usual_rows - 1).bit_length()
-        reach = int(rows[: entry.least].sum())
-        return Context(entry.least, owners, by_owner, starts, reach, width, partial(self._array, entry))
+                persons = pd.factorize(hashes)[0]
+                # Persons are numbered in the order of their first rows.
+                owners = (starts_of(np.maximum.accumulate(persons))[persons] + 1) * (hashes > 0)
+            self._owners[entry.ledger, entry.person] = owners.astype(np.int32)
+        owners = self._owners[entry.ledger, entry.person]
+        return Context(entry.ledger, entry.person, entry.least, owners, partial(self._array, entry))
 
     def number(
         self,
@@ -248,26 +256,61 @@ class Memory:
         return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))
 
     def _admits(self, entry: Entry) -> bool:
-        """Whether the entry's ledger still exists, the memory has room, and no layer since the draft conflicts.
-
-        An entry with `let_go` is compared with no layer.
-        """
+        """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
+        if not entry.has_passed:
+            return False
         if not self.has_ledger(entry.memory, entry.ledger):
             return False
         if self.is_full:
             return False
         newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
-        ranged = [old.marks[cell] for old in newer for cell in old.ranges]
-        if any(
-            np.isin(layer.marks[layer.exact], ranged).any() for layer in entry.layers if layer not in newer
-        ):
-            return False
-        context = self.context(entry)
+        ranges = {old.marks[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
         for layer in entry.layers:
-            new = Candidate(layer, context)
-            if any(_clash(new, old) for old in newer if old.is_comparable(layer) if old not in entry.layers):
+            if any(ranges.get(layer.marks[cell], own[:2]) != own[:2] for cell, own in layer.ranges.items()):
+                return False
+        for kind, spans in self._spans_of(entry).items():
+            if not any(map(kind.includes, newer)):
+                continue
+            layers = [layer for layer in entry.layers if (layer.families, layer.unit) == kind]
+            verdicts = spans.verdicts(layers, [layer.sizes for layer in layers])
+            if np.concatenate(verdicts).any():
                 return False
         return True
+
+    def _spans_of(self, entry: Entry) -> dict[Kind, Spans]:
+        amounts = {Kind(layer.families, layer.unit): layer.amounts for layer in entry.layers}
+        return {kind: Spans(self, self.context(entry), kind, name) for kind, name in amounts.items()}
+
+    def cached_span(self, name: bytes) -> dict[str, Array]:
+        """The arrays of a span; none if it was never built."""
+        stored = self._value("SELECT body FROM parts WHERE name = ?", b"span " + name)
+        forms = msgpack.decode(stored, type=_Forms) if stored else {}
+        return {
+            field: np.frombuffer(self._read(field.encode() + name), dtype).reshape(shape)
+            for field, (dtype, shape) in forms.items()
+        }
+
+    def cache_span(self, name: bytes, arrays: dict[str, Array]) -> None:
+        with self._database:
+            forms = {field: (array.dtype.str, array.shape) for field, array in arrays.items()}
+            self._write(b"span " + name, msgpack.encode(forms))
+            for field, array in arrays.items():
+                self._write(field.encode() + name, array.tobytes())
+
+    def figures_held(self, numbering: Numbering, least: int, kind: Kind) -> int:
+        """The independent figures in a span, when it was last used."""
+        name = b"span " + span_name(numbering.ledger, numbering.person, least, kind)
+        stored = self._value("SELECT body FROM parts WHERE name = ?", name)
+        return msgpack.decode(stored, type=_Forms)["prints"][1][0] if stored else 0
+
+    def rows_in_cut(self, cut: str, ledger: int, *, is_new: bool) -> Array | None:
+        """For each row number, whether a data cut has the row. A new cut has the present rows. None if it is lost."""
+        name, present = b"cut %d %s" % (ledger, cut.encode()), self._read(b"present %d" % ledger)
+        if is_new:
+            with self._database:
+                self._write(name, zlib.compress(present))
+        stored = self._value("SELECT body FROM parts WHERE name = ?", name)
+        return np.frombuffer(zlib.decompress(stored).ljust(len(present), b"\0"), bool) if stored else None
 
     def _remember(self, entry: Entry) -> None:
         for name, array in entry.arrays.items():
@@ -280,7 +323,7 @@ class Memory:
             )
 
     def _is_sound(self) -> bool:
-        if self._value("PRAGMA user_version") != _FORMAT:
+        if self._value("PRAGMA user_version") not in (1, _FORMAT):
             return False
         if self._value("PRAGMA integrity_check") != "ok":
             return False
@@ -332,21 +375,7 @@ class Memory:
             return blob.read()
 
     def _write(self, name: bytes, body: bytes) -> None:
-        self._database.execute("REPLACE INTO parts VALUES (?, ?, ?)", (name, zlib.crc32(body), body))
-
-
-def _clash(new: Candidate, old: Layer) -> bool:
-    """Whether two layers that were drafted without each other cannot both leave."""
-    layer = new.layer
-    conflicts = Comparison(new, old, "earlier").conflicts(layer.exact)
-    if any(layer.exact[list(conflict.cells)].all() for conflict in conflicts):
-        return True
-    if not layer.ranges:
-        return False
-    ours, theirs = (
-        {side.marks[cell]: bounds[:2] for cell, bounds in side.ranges.items()} for side in (layer, old)
-    )
-    if any(ours[rows] != theirs[rows] for rows in ours.keys() & theirs.keys()):
-        return True
-    reverse = Comparison(Candidate(old, new.context), layer, "earlier")
-    return any(conflict.is_inherited for conflict in reverse.conflicts(old.exact))
+        crc = zlib.crc32(body)
+        if self._value("SELECT crc FROM parts WHERE name = ?", name) == crc and self._read(name) == body:
+            return
+        self._database.execute("REPLACE INTO parts VALUES (?, ?, ?)", (name, crc, body))

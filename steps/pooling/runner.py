@@ -50,12 +50,14 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, StepRefused
 from comity.steps.permits.column_names import any_case, as_permitted
 from comity.steps.pooling import recording
-from comity.steps.pooling.checks import draft_answer
+from comity.steps.pooling.checks import draft_answer, in_fifth_edition
 from comity.steps.pooling.compiler import compile_question
 from comity.steps.pooling.fitting import read_offered
+from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.site_table import Cut, SiteTable
+from comity.steps.pooling.spans import FIGURES_MAX
 from comity.steps.pooling.zoned_days import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
 from comity.steps.storage.port import MeasuredVersion
@@ -66,6 +68,10 @@ TABLES_KEPT: Final = 4
 """Offered tables that stay in memory: those that were used last."""
 NICENESS: Final = 5
 """The node's votes come before the figures."""
+_LACKS_CUT: Final = (
+    "A data cut needs a table with rows, and a memory that recognises them. No answer leaves until you accept the loss"
+    " of the memory, or offer the table without --cut."
+)
 _POSITION: Final = "comity_row_position"
 
 
@@ -90,6 +96,7 @@ class SiteRunner(Runner):
         self._memories: dict[str, Memory] = {}
         self._file: Any = None
         """The offered file, if this job has read it."""
+        self._makes_cut = False
 
     def _work(self, job: Job) -> Done:
         try:
@@ -111,7 +118,7 @@ class SiteRunner(Runner):
         except ConfigError as exc:
             return Done("offer_refused", str(exc))
         finally:
-            self._file = None
+            self._file, self._makes_cut = None, False
 
     def _memory(self, data: OfferedData) -> Memory | None:
         """None if the memory is lost or full."""
@@ -131,17 +138,37 @@ class SiteRunner(Runner):
             self._memory(data)
             self._loaded.clear()
             Memory.create(Path(data.memory))
+        if job.new_cut:
+            self._loaded.clear()
+        self._makes_cut = job.new_cut
         table = self._table_without_question(data)
         binary = ", ".join(name for name, measure in table.measures.items() if measure.has_two_values)
+        misfits = [text for name, text in table.misfits.items() if name not in data.form.lacks]
+        empty = [
+            name for name, filled in table.filled.items() if not filled.any() if name not in data.form.lacks
+        ]
+        notes = [f"The column {name} is empty, so no figure about it leaves." for name in empty if table.rows]
         return Done(
-            misfits=[text for name, text in table.misfits.items() if name not in data.form.lacks],
-            message=f"No sum or mean of {binary} leaves: with only two values, that would be a count"
-            * bool(binary),
-            assumptions=table.assumptions,
+            misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
+            message=binary
+            and f"No sum or mean of {binary} leaves: with only two values, that would be a count",
+            assumptions=[*table.assumptions, *notes],
+            waiting_rows=table.waiting_rows,
+            figures_held=self._figures_held(data, table, job.least_group),
+            figures_max=FIGURES_MAX,
             rows_made=table.rows,
             persons=table.persons,
             lacks_memory=self._memory(data) is None or table.is_unrecognised,
         )
+
+    def _figures_held(self, data: OfferedData, table: SiteTable, least: int) -> dict[str, int]:
+        memory = self._memory(data)
+        if memory is None or table.numbering is None:
+            return {}
+        kinds = {"counts of rows": GROUPS, "counts of persons": PERSONS}
+        kinds |= {f"sums of {name}": measure.kind("sum") for name, measure in table.measures.items()}
+        held = {name: memory.figures_held(table.numbering, least, kind) for name, kind in kinds.items()}
+        return {name: figures for name, figures in held.items() if figures}
 
     def _table_without_question(self, data: OfferedData) -> SiteTable:
         form = StepForm(ORCHESTRATOR, secrets.token_hex(8), "offer", data.terms.name, self._context.code, [])
@@ -178,6 +205,8 @@ class SiteRunner(Runner):
         form = StepForm(ORCHESTRATOR, run, "answer", plan.table, job.question, [output], purpose=job.purpose)
         course = self._begin_step(data, replace(form, revision=job.offer, configuration=job.offer))
         table, memory = self._table(course, data), self._memory(data)
+        if table.lacks_cut:
+            raise ConfigError(_LACKS_CUT)
         for name in table.misfits.keys() & {data.terms.person, *plan.columns}:
             raise ConfigError(table.misfits[str(name)])
         try:
@@ -185,7 +214,8 @@ class SiteRunner(Runner):
         except QuestionError as exc:
             # Even the size of an answer waits for its approval.
             raise ConfigError(str(exc)) if job.needs_approval else exc from None
-        file = recording.with_new_salt(msgspec.json.encode(draft.answer))
+        answer = in_fifth_edition(draft.answer) if job.is_fifth_edition else draft.answer
+        file = recording.with_new_salt(msgspec.json.encode(answer))
         if memory is not None:
             memory.hold(file.digest.hex(), draft.entry)
         version, file = recording.record(course, course.permitted(job.asset, ""), file, ANSWER_TYPE)
@@ -295,7 +325,10 @@ class SiteRunner(Runner):
             require_same_zeros(source, permitted)
         positions, kept = kept[_POSITION].combine_chunks(), kept.drop_columns([_POSITION])
         memory, zone = self._memory(data), form.time_zone
-        table = SiteTable(source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone)
+        cut = Cut(data.cut, self._makes_cut) if data.cut else None
+        table = SiteTable(
+            source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone, cut=cut
+        )
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))
 
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import duckdb
 from msgspec.structs import replace
@@ -37,6 +38,13 @@ _SETTINGS: Final[dict[str, Any]] = {
 }
 
 
+class Cut(NamedTuple):
+    """The data cut of an offer. If it `is_new`, it is made of the present rows."""
+
+    name: str
+    is_new: bool = False
+
+
 class SiteTable:
     """The rows of `kept`, which a permit has made of the rows of `source` at `positions`.
 
@@ -47,6 +55,8 @@ class SiteTable:
         assumptions: sentences for the operator about the encoding and the time zone.
         is_unrecognised: figures have left about an earlier version whose rows cannot be matched with these rows.
             The table then answers as if the memory were lost.
+        waiting_rows: the rows that have come since the data cut. They are no part of the table.
+        lacks_cut: the memory does not know which rows the data cut has. The table then answers nothing.
     """
 
     def __init__(
@@ -60,62 +70,85 @@ class SiteTable:
         memory: Memory | None,
         *,
         zone: str = "",
+        cut: Cut | None = None,
     ) -> None:
         def fitted_in(zone: str) -> FittedColumns:
             timed = with_spark_zone(kept, source.schema) if zone else kept
             return fit(timed, replace(terms, person=None), columns, values, zone)
 
         def has_same_days(earlier: str) -> bool:
-            if earlier == zone or fitted_in(earlier).table.equals(fitted.table):
+            if earlier == zone or fitted_in(earlier).table.equals(fitted_in(zone).table):
                 return True
             if memory and memory.latest:
                 self.assumptions.append(other_days(earlier))
             return False
 
-        fitted = fitted_in(zone)
-        self.assumptions = [*assumed_encoding(source), *zone_used(fitted.zoned, zone)]
-        self.terms, self.misfits, self.rows = terms, fitted.misfits, len(positions)
+        self.terms, self.misfits, self.assumptions = terms, dict[str, str](), assumed_encoding(source)
         places = np.asarray(positions, np.int64)
-        person, ids = places + 1, None
-        if terms.person:
-            identified = fit(source, replace(terms, columns=()), columns, values)
-            self.misfits.update(identified.misfits)
-            person = np.zeros(self.rows, int)
-            if identified.sources:
-                ids = identified.table.column(0)
-                person = (
-                    pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1
-                )
-        self.persons = int(np.count_nonzero(np.bincount(person)[1:]))
+        person, ids = self._persons(source, places, columns, values)
         self.numbering: Numbering | None = None
         self.is_unrecognised = False
         numbers = places
-        if memory and self.persons and not memory.is_full:
+        if memory and person.any() and not memory.is_full:
             by_column, person_column = self._hashes(source, ids, columns, memory)
             numbered = memory.number(terms.name, by_column, person_column, zone, has_same_days)
             self.is_unrecognised = numbered is None
             if numbered is not None:
                 self.numbering, numbers = numbered[0], numbered[1][places]
-        # A person's rows are shuffled, so that a sample of first rows is not one of early rows.
-        order = np.argsort(person.astype(np.int64) << 32 | mixed(numbers).astype(np.uint32))
+        self.lacks_cut, self.waiting_rows = False, 0
+        if cut is not None:
+            is_in_cut = self._in_cut(cut, memory, numbers)
+            kept, person, numbers = kept.filter(pa.array(is_in_cut)), person[is_in_cut], numbers[is_in_cut]
+        fitted = fitted_in(zone)
+        self.misfits = fitted.misfits | self.misfits
+        self.assumptions += zone_used(fitted.zoned, zone)
+        self.rows, self.persons = len(person), int(np.count_nonzero(np.bincount(person)[1:]))
+        order = np.argsort(person, kind="stable")
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
         self.mixed_numbers = mixed(self.numbers).view(np.int64)
+        self.all_rows = Cells(np.arange(self.rows), np.ones(self.rows, np.uint8), self.person, 2)
         self.filled: dict[str, Array] = {}
         self.measures: dict[str, Measure] = {}
-        self._keys: dict[str, Any] = {}
+        self._cells: dict[str, Any] = {}
+        self._encoded: dict[str, Any] = {}
         for column in (column for column in terms.columns if column.name in fitted.sources):
-            cells = fitted.table.column(column.name).take(order).combine_chunks()
+            cells = self._cells[column.name] = fitted.table.column(column.name).take(order).combine_chunks()
             self.filled[column.name] = cells.is_valid().to_numpy(zero_copy_only=False)
-            if column.key:
-                self._keys[column.name] = pc.dictionary_encode(cells, null_encoding="encode")
             if column.measure and memory and self.numbering:
-                hashes = np.zeros(self.numbers.max() + 1, "<u4")
-                hashes[self.numbers] = value_hashes(pa.chunked_array([cells]), memory.key)
                 place = self.numbering.places.get(fitted.sources[column.name])
                 names = (f"column {place}", f"measure {column.name.casefold()}")
-                self.measures[column.name] = Measure(column, cells, names, hashes.tobytes())
+                hashed = partial(_hashes_by_number, cells, self.numbers, memory.key)
+                self.measures[column.name] = Measure(column, cells, names, hashed)
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
+
+    def _persons(
+        self,
+        source: Table,
+        places: Array,
+        columns: Mapping[str, str],
+        values: Mapping[str, Mapping[str, str]],
+    ) -> tuple[Array, Any]:
+        """The person of the rows at some places, and the ids of all rows if the table has some."""
+        if not self.terms.person:
+            return places + 1, None
+        identified = fit(source, replace(self.terms, columns=()), columns, values)
+        self.misfits.update(identified.misfits)
+        if not identified.sources:
+            return np.zeros(len(places), int), None
+        ids = identified.table.column(0)
+        return pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1, ids
+
+    def _in_cut(self, cut: Cut, memory: Memory | None, numbers: Array) -> Array:
+        """Whether the data cut has each row. It has none if the memory does not know it."""
+        by_number = None
+        if memory and self.numbering:
+            by_number = memory.rows_in_cut(cut.name, self.numbering.ledger, is_new=cut.is_new)
+        if by_number is None:
+            self.lacks_cut = True
+            return np.zeros(len(numbers), bool)
+        self.waiting_rows = int((~by_number[numbers]).sum())
+        return by_number[numbers]
 
     def _hashes(
         self, source: Table, ids: Any, columns: Mapping[str, str], memory: Memory
@@ -161,13 +194,14 @@ class SiteTable:
 
     def _evaluated(self, sql: str) -> tuple[Any, Array]:
         """The results of an expression, and for each row the place of its result."""
-        keys = {name: cells for name, cells in self._keys.items() if quoted(name) in sql}
-        if len(keys) > 1:
-            arguments = {name: cells.dictionary_decode() for name, cells in keys.items()}
+        arguments = {name: cells for name, cells in self._cells.items() if quoted(name) in sql}
+        if len(arguments) > 1:
             places = np.arange(self.rows)
-        elif keys:
-            ((name, cells),) = keys.items()
-            arguments, places = {name: cells.dictionary}, cells.indices.to_numpy()
+        elif arguments:
+            ((name, cells),) = arguments.items()
+            if name not in self._encoded:
+                self._encoded[name] = pc.dictionary_encode(cells, null_encoding="encode")
+            arguments, places = {name: self._encoded[name].dictionary}, self._encoded[name].indices.to_numpy()
         else:
             arguments, places = {"_": pa.array([0])}, np.zeros(self.rows, np.int32)
         try:
@@ -176,3 +210,9 @@ class SiteTable:
             # DuckDB's message may quote a value.
             raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
         return results.column(0).combine_chunks(), places
+
+
+def _hashes_by_number(cells: Any, numbers: Array, key: bytes) -> bytes:
+    hashes = np.zeros(numbers.max() + 1, "<u4")
+    hashes[numbers] = value_hashes(pa.chunked_array([cells]), key)
+    return bytes(hashes.tobytes())

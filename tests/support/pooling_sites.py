@@ -16,7 +16,7 @@ from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.checks import Draft, draft_answer
 from comity.steps.pooling.compiler import compile_question
 from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.site_table import Cut, SiteTable
 from comity.steps.tables.pandas_types import pa
 
 KEY = bytes(range(32))
@@ -86,13 +86,14 @@ class Site:
         kept: Sequence[int] | None = None,
         values: Mapping[str, Mapping[str, str]] | None = None,
         zone: str = "",
+        cut: Cut | None = None,
         **columns: str,
     ) -> None:
         positions = pa.array(np.arange(len(source)) if kept is None else kept, pa.int64())
         permitted = source.drop_columns([columns.get(terms.person, terms.person)] if terms.person else [])
         permitted = permitted if kept is None else permitted.take(positions)
         self.table = SiteTable(
-            source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone
+            source, permitted, positions, terms, columns, values or {}, self.memory, zone=zone, cut=cut
         )
 
     def draft(self, sql: str, *, let_go: bool = False, lost: bool = False) -> Draft:

@@ -35,6 +35,10 @@ _RISK_OF_LOSS: Final = (
     "The node no longer knows which rows were behind its earlier answers. If a few persons have come or gone since such"
     " an answer, the asker can learn their values by asking again."
 )
+_COST_OF_CHANGES: Final = (
+    "Figures have left about this table. A few new rows, or one withdrawal, can cost half of the figures that are asked"
+    " for again. So add rows in large batches, with --cut."
+)
 _STATES: Final = {
     "": "was not asked for",
     "unanswered": "is made when the asker asks again",
@@ -67,6 +71,7 @@ TimeZone = Annotated[
     str,
     option("ZONE", "The zone in which zoned times get their day. Default: this machine's.", "--time-zone"),
 ]
+MakesCut = Annotated[bool, flag("--cut", "Make a data cut: new rows wait until you offer the table again.")]
 LetGo = Annotated[
     str, option("QUESTION", "As an officer: let the figures go that earlier answers hold back.", "--let-go")
 ]
@@ -81,7 +86,7 @@ class _MisfitsError(Refused):
 @command(
     app,
     "offer",
-    "comity offer visits.csv --as visits",
+    "comity offer visits.csv --cut",
     "comity offer stays.parquet --as visits --column sex=gender --value sex:F=female --value sex:M=male",
     "comity offer visits --as visits --least-group 10 --approval data-protection-officer",
     "comity offer",
@@ -92,8 +97,14 @@ def offer(
     at: CommonOptions,
     source: Annotated[str, argument("SOURCE", "A CSV or Parquet file, or a governed asset.")] = "",
     name: Annotated[
-        str, option("TABLE", "The table in the coalition's policy. Default: the source's name.", "--as")
+        str,
+        option(
+            "TABLE",
+            "The table in the coalition's policy. Default: the only one, or the source's name.",
+            "--as",
+        ),
     ] = "",
+    cut: MakesCut = False,
     column: Columns = None,
     value: Values = None,
     without: Lacks = None,
@@ -130,7 +141,7 @@ def offer(
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
         raise ConfigError("give only one of a source, --show, --withdraw, --accept-loss and --let-go")
     if not source and any(
-        (name, column, value, without, encoding, time_zone, least_group, approval, asker, per_day)
+        (name, cut, column, value, without, encoding, time_zone, least_group, approval, asker, per_day)
     ):
         raise ConfigError("these options belong to a new offer: name its file or asset, too")
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
@@ -138,8 +149,10 @@ def offer(
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
         values = _parse_value_mappings(value or [])
-        form = OfferForm((name or Path(source).stem).lower(), file, asset, columns, values, without or [])
-        form = replace(form, encoding=encoding, time_zone=time_zone or _local_zone())
+        form = OfferForm(
+            name.lower() or _table_for(client, source), file, asset, columns, values, without or []
+        )
+        form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _local_zone())
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
     elif withdraw or accept_loss:
@@ -150,6 +163,13 @@ def offer(
         _let_go(at, _question(client, let_go), key, credential, yes=yes)
     else:
         _list(at, client, limit)
+
+
+def _table_for(client: NodeClient, source: str) -> str:
+    from comity.node.client import pool_client
+
+    names = {offered.terms.name for offered in pool_client.offered_tables(client)}
+    return names.pop() if len(names) == 1 else Path(source).stem.lower()
 
 
 def _local_zone() -> str:
@@ -207,6 +227,8 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
         lines.append(
             f"The node reads the file again when it changes. Your rules for the asset {form.table} apply to it."
         )
+    if offered.figures_held:
+        lines.append(_COST_OF_CHANGES)
     show_lines(msgspec.to_builtins(offered), at.as_json, *lines, "`comity offer` lists the questions.")
 
 
@@ -219,6 +241,11 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
         lines.append(
             f"  Questions see {counted(offered.rows, 'row')} of {counted(offered.persons, 'person')}."
         )
+    if entry.cut:
+        lines.append(
+            f"  The data cut is of {minute(entry.cut)}. New rows wait until you offer the table again:"
+            f" {offered.waiting_rows:,} so far. Corrections and withdrawals count at once."
+        )
     lines.append(f"  A figure leaves only if {entry.least_group} persons or more are behind it.")
     lines += [
         f"  Each answer waits for an approval by a person of the class {name}." for name in entry.approvals
@@ -227,6 +254,9 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     lines += [f"  Questions about {', '.join(entry.lacks)} are declined."] * bool(entry.lacks)
     if offered.form is not None:
         lines += _option_lines(offered.form)
+    if offered.figures_held:
+        held = ", ".join(f"{figures:,} {kind}" for kind, figures in offered.figures_held.items())
+        lines.append(f"  The memory holds {held}. It has room for {offered.figures_max:,} of each kind.")
     lines += [f"  {sentence}" for sentence in offered.assumptions]
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 

@@ -55,22 +55,22 @@ def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
     assert site.ask(ROWS) == ["104"]
     assert [site.ask(ROWS, f"n < {end}")[0] for end in range(99, 105)] == ["99", *["100 to 103"] * 4, "104"]
     assert site.ask(PERSONS, "n < 103") == ["100 to 103"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["49 to 52", "51"]
-    assert site.ask("sum(x)", "n < 103") == site.ask("median(x)", "n < 103") == ["earlier"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["52", "50 to 55"]
+    assert site.ask("sum(x)", "n < 103") == site.ask("median(x)", "n < 103") == ["remainder"]
     assert site.ask(ROWS, "n < 103", let_go=True) == ["103"]
     assert site.ask(ROWS, "n < 4", let_go=True) == []
 
 
 def test_totals_of_different_groupings_are_compared(site: Site) -> None:
     assert site.ask(ROWS, by="ward") == ["35", "35", "34"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["49 to 52", "51"]
-    assert site.ask(ROWS, "n < 103 AND sex = 'female'") == ["49 to 52"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["52", "50 to 55"]
+    assert site.ask(ROWS, "n < 103 AND sex = 'male'") == ["50 to 55"]
 
 
 def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
     site.ask(ROWS)
     assert site.ask(ROWS, "n > 0 AND sex = 'female'") == ["51"]
-    assert site.ask(ROWS, by="sex") == site.ask(ROWS, by="sex") == ["52 to 55", "49 to 52"]
+    assert site.ask(ROWS, by="sex") == site.ask(ROWS, by="sex") == ["52 to 55", "50 to 55"]
 
 
 @pytest.mark.slow
@@ -81,18 +81,18 @@ def test_a_range_never_states_one_number(site: Site) -> None:
 @pytest.mark.slow
 def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
     site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
-    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["60", "61 to None"]
+    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["60 to 65", "104"]
 
 
-def test_rows_beside_persons_do_not_count_the_few_who_returned(site: Site) -> None:
+def test_rows_and_persons_are_figures_of_different_kinds(site: Site) -> None:
     site.offer(people(id=[n % 102 for n in range(104)]), TERMS)
-    assert site.ask(f"{ROWS}, {PERSONS}") == ["104", "100 to 103"]
+    assert site.ask(f"{ROWS}, {PERSONS}") == ["104", "102"]
 
 
 def test_counts_of_persons_are_compared_as_sets_of_persons(site: Site) -> None:
     site.offer(people(103, id=[n // 2 for n in range(103)]), TERMS)
     assert site.draft(f"SELECT sex, {PERSONS} FROM t GROUP BY sex").withheld
-    assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "48 to 51"]
+    assert site.ask(PERSONS, "sex = 'female'") + site.ask(PERSONS, "sex = 'male'") == ["52", "50 to 55"]
 
 
 def test_missing_ids_are_not_persons(site: Site) -> None:
@@ -122,13 +122,13 @@ def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> 
 )
 def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], withheld: int) -> None:
     site.offer(people(len(values), x=values), TERMS)
-    assert site.ask("var_pop(x)").count("threshold") == withheld
+    assert site.ask("var_pop(x)").count("threshold" if None in values else "values") == withheld
 
 
 @pytest.mark.slow
 def test_a_person_dominates_with_all_rows(site: Site) -> None:
     site.offer(people(id=[min(n, 6) for n in range(104)]), TERMS)
-    assert site.ask("sum(x)") == ["threshold"]
+    assert site.ask("sum(x)") == ["values"]
 
 
 def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
@@ -136,7 +136,7 @@ def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
         people(n=[40] * 30 + [99] + [*range(100, 173)], x=[(n % 10 == 0) + (n == 0) for n in range(104)]),
         TERMS,
     )
-    assert site.ask("sum(n)", "n IN (40, 99)") == ["threshold"]
+    assert site.ask("sum(n)", "n IN (40, 99)") == ["values"]
     assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "earlier"]
 
 
@@ -150,7 +150,7 @@ def test_sums_of_integers_are_exact_beyond_64_bits(site: Site) -> None:
 def test_bins_show_no_extreme_value(site: Site) -> None:
     for extreme in (11, 18):
         site.offer(people(x=[n % 7 + 5 for n in range(103)] + [extreme]), TERMS)
-        assert site.ask("median(x)", let_go=True) == ["5:15 6:15 7:15 8:15 9:15 10:14 19:15"]
+        assert site.ask("median(x)", let_go=True) == ["5:15 to 19 6:15 7:15 8:15 9:15 10:10 19:15 to 19"]
 
 
 def test_only_terms_with_zeros_show_that_nothing_is_there(site: Site) -> None:
@@ -247,7 +247,7 @@ def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pyt
 
 
 def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
-    for end in (104, 103, 50, 20):
+    for end in (80, 79, 50, 20):
         draft = site.draft(f"SELECT sex, count(*), sum(x) FROM t WHERE n < {end} GROUP BY sex")
         assert not draft.withheld
         site.memory.hold(str(end), draft.entry)
@@ -256,7 +256,7 @@ def test_a_held_draft_is_checked_again_after_a_restart(site: Site) -> None:
     reopened = Memory.open(site.path, KEY, lambda: now[0])
     assert reopened
     site.memory = reopened
-    assert list(map(reopened.commit, ["104", "103", "50", "104", "other"])) == [
+    assert list(map(reopened.commit, ["80", "79", "50", "80", "other"])) == [
         True,
         False,
         True,
@@ -284,4 +284,4 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
 def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
     assert site.ask(ROWS, "n > 0") == ["9"]
-    assert site.ask("sum(n)", by="sex") == ["earlier" if last else "threshold", "threshold"]
+    assert site.ask("sum(n)", by="sex") == ["remainder" if last else "values", "values"]

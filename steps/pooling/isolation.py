@@ -1,0 +1,118 @@
+"""The test of the rule against subtraction: whether a weighted sum of some figures may rest on too few persons.
+
+P projects onto the span of the figures. Such a sum exists exactly if P, restricted to those persons, has the eigenvalue
+1. The trace bounds that eigenvalue, and so do Gershgorin's circles. Spec: docs/spec/pooling.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from comity.steps.pooling.layers import Array, distinct_pairs, np, starts_of
+
+EIGENVALUE_MAX: Final = 0.99
+"""The distance to 1 is far above all errors of rounding."""
+CIRCLES: Final = (128, 1_024)
+"""The rows of P whose circles are computed. The larger number is tried only if the smaller one is not enough."""
+
+
+class _Holdings(NamedTuple):
+    """Each person with each atom in which it has coordinates, and their number. Person 0 is first."""
+
+    person: Array
+    atom: Array
+    size: Array
+
+    def where(self, wanted: Array) -> _Holdings:
+        return _Holdings(self.person[wanted], self.atom[wanted], self.size[wanted])
+
+
+class Isolation:
+    """The persons in the rare atoms of some coordinates. Person 0 stands for all rows without an id."""
+
+    def __init__(self, atom: Array, person: Array, atoms: int, least: int) -> None:
+        self._least = least
+        reach = np.sort(np.bincount(person)[1:])[1 - least :].sum()
+        may_be_rare = np.bincount(atom[person > 0], minlength=atoms) <= reach
+        chosen = may_be_rare[atom]
+        pairs, sizes = np.unique(person[chosen].astype(np.int64) << 32 | atom[chosen], return_counts=True)
+        holdings = _Holdings(pairs >> 32, pairs & 0xFFFFFFFF, sizes)
+        persons = np.bincount(holdings.atom[holdings.person > 0], minlength=atoms)
+        self._is_common = ~may_be_rare | (persons >= least)
+        self._holdings = holdings.where(~self._is_common[holdings.atom])
+
+    def passes(self, merged: Array, diagonal: Array, projection: Callable[[Array], Array]) -> bool:
+        """Whether no sum rests on fewer than the least group.
+
+        Args:
+            merged: equal for the atoms that no figure of the span separates.
+            diagonal: P's diagonal entry for a coordinate of each atom.
+            projection: P for one coordinate of each of some atoms.
+        """
+        if self._trace_bound(self._holdings, diagonal) < EIGENVALUE_MAX:
+            return True
+        rare = self._rare(merged)
+        if self._trace_bound(rare, diagonal) < EIGENVALUE_MAX:
+            return True
+        if (diagonal[rare.atom] * rare.size).max() >= EIGENVALUE_MAX:
+            return False
+        return any(self._circle_bound(rare, diagonal, projection, rows) < EIGENVALUE_MAX for rows in CIRCLES)
+
+    def most_exposed(self, merged: Array, diagonal: Array) -> Array:
+        """The persons in rare atoms, by falling trace."""
+        persons, traces, _ = _traces(self._rare(merged), diagonal)
+        return persons[np.argsort(-traces, kind="stable")]
+
+    def _rare(self, merged: Array) -> _Holdings:
+        holdings = self._holdings
+        identified = holdings.where(holdings.person > 0)
+        atoms, _ = distinct_pairs(merged[identified.atom], identified.person)
+        is_rare = np.bincount(atoms, minlength=len(merged)) < self._least
+        is_rare[merged[self._is_common]] = False
+        return holdings.where(is_rare[merged[holdings.atom]])
+
+    def _trace_bound(self, holdings: _Holdings, diagonal: Array) -> float:
+        persons, traces, _ = _traces(holdings, diagonal)
+        return float(traces[persons == 0].sum() + _largest(traces[persons > 0], self._least - 1))
+
+    def _circle_bound(
+        self, rare: _Holdings, diagonal: Array, projection: Callable[[Array], Array], rows: int
+    ) -> float:
+        """Gershgorin's bound on the heaviest persons. Each other person adds at most the largest other trace."""
+        persons, traces, lengths = _traces(rare, diagonal)
+        order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
+        order = order[lengths[order] <= rows]
+        is_heavy = np.zeros(len(persons), bool)
+        is_heavy[order[np.cumsum(lengths[order]) <= rows]] = True
+        light = traces[~is_heavy & (persons > 0)].max(initial=0)
+        light_without_id = traces[~is_heavy & (persons == 0)].sum()
+        heavy = rare.where(np.repeat(is_heavy, lengths))
+        largest = (self._least - 1) * light
+        if len(heavy.atom):
+            by_person = np.add.reduceat(
+                abs(projection(heavy.atom)) * heavy.size, starts_of(heavy.person), axis=1
+            )
+            own_places = np.arange(len(heavy.atom)), np.repeat(np.arange(is_heavy.sum()), lengths[is_heavy])
+            has_id = heavy.person > 0
+            own = by_person[own_places] * has_id
+            without_id = by_person[:, persons[is_heavy] == 0].sum(axis=1)
+            by_person[own_places] = 0
+            others = np.pad(by_person[:, persons[is_heavy] > 0], ((0, 0), (0, 1)))
+            circles = [_largest(others, self._least - less, light) for less in (2, 1)]
+            largest = max(largest, (without_id + own + np.where(has_id, *circles)).max())
+        return float(largest + light_without_id)
+
+
+def _traces(holdings: _Holdings, diagonal: Array) -> tuple[Array, Array, Array]:
+    """The persons, the sum of their diagonal entries, and the number of their atoms."""
+    starts = starts_of(holdings.person)
+    traces = np.add.reduceat(diagonal[holdings.atom] * holdings.size, starts)
+    return holdings.person[starts], traces, np.diff(starts, append=len(holdings.person))
+
+
+def _largest(values: Array, count: int, floor: float = 0.0) -> Array:
+    """The sum of the largest values along the last axis. Smaller and lacking ones count as `floor`."""
+    if values.shape[-1] > count:
+        values = np.partition(values, -count, axis=-1)[..., -count:]
+    return np.maximum(values, floor).sum(axis=-1) + floor * (count - values.shape[-1])
