@@ -36,13 +36,17 @@ from comity.protocol.writing.body_decoding import B, DecodedRecord, decoded
 
 @dataclass(frozen=True, slots=True)
 class PooledReport:
-    """A verified proof. `version` is the id of the record of the `pooled` figures."""
+    """A verified proof. `version` is the id of the record of the `pooled` figures.
+
+    `cuts` has the time of the data cut in each site's offer, or 0.
+    """
 
     records: Report
     question: DecodedRecord[Question]
     terms: Terms
     version: bytes
     pooled: Pooled
+    cuts: Mapping[str, int]
 
 
 def _require(holds: object, otherwise: str) -> None:
@@ -83,6 +87,10 @@ class _Records:
         _require(intent.purpose == question.body.purpose, f"{asset} was permitted for another purpose")
         return versions[0], intent
 
+    def offer(self, site: str) -> DecodedRecord[Offer]:
+        """The offer under which a site has answered."""
+        return self.get(offer_named(self.version(site, ANSWERS)[1].code.revision), Offer)
+
     def terms_for(self, version: Actuation) -> Terms:
         """The terms of the question, which were in force when a version was permitted."""
         epoch = self.get(self.get(version.permit, Permit).body.epoch, Epoch).body
@@ -120,13 +128,13 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
     _require(figures.digest == recorded, "the answers give other figures than the asker has recorded")
-    return PooledReport(report, question, terms, version.id, pooled)
+    cuts = {site: records.offer(site).body.cut or 0 for site in answers}
+    return PooledReport(report, question, terms, version.id, pooled, cuts)
 
 
 def _verified_answer(records: _Records, site: str, file: FiguresFile) -> Answer:
     question = records.question
-    version, intent = records.version(site, ANSWERS)
-    offer = records.get(offer_named(intent.code.revision), Offer)
+    version, offer = records.version(site, ANSWERS)[0], records.offer(site)
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )

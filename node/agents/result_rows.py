@@ -7,6 +7,7 @@ The rows only pass through the node's memory. Spec: docs/spec/policy.md section 
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 from itertools import chain
 from typing import Final, Literal
 
@@ -15,7 +16,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.invalidation import versions_before
-from comity.attestation.machines.pooling import question_behind, terms_named
+from comity.attestation.machines.pooling import offer_behind, question_behind, terms_named
 from comity.attestation.machines.releasing import copy_record_id
 from comity.node.agents.runners import Runners
 from comity.node.clearance.clearing import Cleared, NotCleared, clear
@@ -42,7 +43,7 @@ from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.sealing import heading_in
 from comity.protocol.pooling.answer_checks import decode_answer_file
-from comity.protocol.pooling.figure_tables import FigureTable, figure_table
+from comity.protocol.pooling.figure_tables import FigureTable, cut_notes, figure_table
 from comity.protocol.pooling.merging import Pooled, pool_answers
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.envelope import SignedRecord, decode_record
@@ -131,12 +132,17 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
                     file, give(cleared, home, giving, same_bytes=False).get(heading_in(file.content))
                 )
             if is_answer(version.body.asset):
-                return figure_table(
-                    terms, pool_answers(terms, {version.member: decode_answer_file(file.content)})
-                )
-            return figure_table(terms, msgspec.json.decode(file.content, type=Pooled))
+                answers = [version]
+                pooled = pool_answers(terms, {version.member: decode_answer_file(file.content)})
+            else:
+                answers = list(core.holdings.get_all(version.body.inputs, Actuation))
+                pooled = msgspec.json.decode(file.content, type=Pooled)
+            figures = figure_table(terms, pooled)
         except (DecodeError, msgspec.DecodeError) as exc:
             raise Refused("data_unreadable", "the file of this version is damaged") from exc
+        offers = filter(None, (offer_behind(core.holdings, answer) for answer in answers))
+        cuts = {offer.member: offer.body.cut or 0 for offer in offers}
+        return replace(figures, notes=(*cut_notes(cuts), *figures.notes))
     raise Refused("data_unreadable", "this node keeps no figures of this version")
 
 

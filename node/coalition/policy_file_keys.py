@@ -221,6 +221,7 @@ class MeasureEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     type: str
     places: _Places | None = None
     bins: tuple[int | float, ...] | dict[str, int | float] = ()
+    edges: tuple[int | float, ...] = ()
 
 
 class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -233,7 +234,9 @@ class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             `{ ward = "text", sex = ["female", "male"] }`. The types are `text`, `integer`, `float`, `date`, `boolean`
             and `{ type = "decimal", places = 2 }`.
         measures: The columns to sum, as in `{ days = "integer" }`. A median needs bins:
-            `{ type = "integer", bins = [0, 10, 100] }`, or `bins = { from = 0, to = 100, step = 5 }`.
+            `{ type = "integer", bins = [0, 10, 100] }`, or `bins = { from = 0, to = 100, step = 5 }`. With
+            `edges = [25, 30]`, questions may compare the measure with these values, as in `bmi >= 30`. A measure has
+            at most 8 edges, and they need the sixth edition.
         least_group: The fewest persons behind a figure that leaves a site. The default and the minimum is 5.
         askers: The members that may ask. By default all may.
         approval: The class of authority that approves each answer at its site.
@@ -354,6 +357,7 @@ WANTED_OF_POLICY: Final = {
     "places": "an integer from 0 to 9",
     "values": f"a list of 1 to {VALUES_MAX} values",
     "bins": "ascending numbers such as [0, 10, 100], or { from = 0, to = 100, step = 5 }",
+    "edges": "ascending numbers such as [25, 30]",
     "least_group": f"an integer from {LEAST_GROUP} to 1000000",
     "askers": "a list of one or more members' domains; without this line, all members may ask",
     "approval": 'one class of authority, such as "data-protection-officer"',

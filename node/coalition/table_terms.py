@@ -19,7 +19,7 @@ from comity.node.messages.escaping import named
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.pooling.records import ANSWERS, POOLED
-from comity.protocol.pooling.terms import EDGES_MAX, Column, ColumnType, Terms
+from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, Terms
 from comity.protocol.writing.identifiers import pattern_within
 from comity.protocol.writing.toml_document import Key, TomlDocument, nearest
 
@@ -133,6 +133,8 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
     column = _typed(name, entry)
     if column.sql_type != (key or column).sql_type:
         raise ValueError("this column has another type as a key: give it one type")
+    if key and entry.edges:
+        raise ValueError("questions can compare a key with any value: remove the edges, or the key")
     return Column(
         name,
         column.type,
@@ -141,7 +143,17 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
         places=column.places,
         values=(key or column).values,
         edges=_edges(entry.bins),
+        cutoffs=_cutoffs(entry.edges),
     )
+
+
+def _cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
+    if len(edges) > CUTOFFS_MAX:
+        raise ValueError(f"a measure has at most {CUTOFFS_MAX} edges: remove some, or make it a key")
+    try:
+        return _edges(edges)
+    except ValueError as exc:
+        raise ValueError("edges ascend, and have at most 18 digits: write them as in [25, 30]") from exc
 
 
 def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
@@ -219,6 +231,7 @@ def terms_in_words(terms: Terms) -> list[str]:
         parts = [column.type + (f" with {column.places} places" if column.type == "decimal" else "")]
         parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
         parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []
+        parts += [f"groups and filters at the edges {', '.join(column.cutoffs)}"] if column.cutoffs else []
         lines.append(
             f"Questions may {', and '.join(roles) or 'count'} {named(column.name)}: {'; '.join(parts)}."
         )

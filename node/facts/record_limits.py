@@ -20,6 +20,7 @@ _EXCESS_SENTENCES: Final = {
     "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
     "columns": "a table has {count} columns, and the coalition's rules allow {most}",
     "crossings": "an asset is made from {count} assets of other coalitions, and the coalition's rules allow {most}",
+    "cutoffs": "a measure has `edges`, and the coalition's rules do not know conditions on measures yet",
     "each_version": "a release has each_version, and the coalition's rules do not know it yet",
     "recognises": "it recognises a coalition, and the coalition's rules do not know vouchers yet",
     "sealed": "it seals data, and the coalition's rules do not know sealing yet",

@@ -63,7 +63,9 @@ class Edition(enum.IntEnum):
     A copy of a column under another name gets the classes and the replacements of that column.
     Rules can group rows by several columns, and mask with any text. A policy can describe tables for pooled queries."""
     SIXTH = 6
-    """An export has only the columns that its entry lists, and its lines hold for the classes that these inherit."""
+    """An export has only the columns that its entry lists, and its lines hold for the classes that these inherit.
+
+    The terms of a table can name edges at which questions compare a measure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +199,8 @@ def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
     yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
     yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
     yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
+    has_cutoffs = any(column.cutoffs for terms in body.tables for column in terms.columns)
+    yield Excess("cutoffs", has_cutoffs, edition >= Edition.SIXTH)
     yield Excess("keep", any(rule.export for rule in body.assets), edition >= Edition.SIXTH)
     yield Excess("closed", bool(body.closed), edition >= Edition.SIXTH)
     yield Excess("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)

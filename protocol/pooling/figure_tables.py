@@ -6,13 +6,15 @@ The table shows all that the answers hold, so an officer can judge an answer.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Final
+from typing import Final, TypeAlias
 
+from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.answer_checks import bare_keys
 from comity.protocol.pooling.figures import Figure
+from comity.protocol.pooling.intervals import common_ends, intervals
 from comity.protocol.pooling.merging import (
     Pooled,
     PooledBins,
@@ -22,11 +24,14 @@ from comity.protocol.pooling.merging import (
     quantile_bounds,
     quotient,
 )
+from comity.protocol.pooling.table_one import Estimate, Line, TableOne, grouping_of
 from comity.protocol.pooling.terms import Column, Terms
 from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.writing.toml_values import date_of
 
 WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"
+QUANTILES_NOTE: Final = "A median or quantile is the range of the bins that hold it."
 _SHORT: Final = 12
 """Characters of a float that is shown with all its digits."""
 _HEADINGS: Final = {
@@ -37,11 +42,26 @@ _HEADINGS: Final = {
     "squares": ("variance of {}", "stddev of {}"),
     "bins": ("median of {}", "bins of {}"),
 }
+_LABELS: Final = {
+    "n": "n",
+    "persons": "persons",
+    "count": "{0}={1}, n (%)",
+    "missing": "{0} missing, n (%)",
+    "mean": "{0}, mean (SD)",
+    "median": "{0}, median [quartiles]",
+}
+_IN_LINES: Final = ("mean of {}", "stddev of {}", "median of {}")
+"""The figures that the lines of a Table 1 already show."""
 _CAUSES: Final = {
-    "threshold": "Some figures stay at {}, because too few persons are behind them, or two persons dominate them.",
-    "earlier": "Some figures are ranges or withheld because of an earlier question at {}: the difference would reveal"
-    " a few persons, as in a small group of that question. Only the site's officer can allow these figures.",
-    "memory": "Some figures are ranges or withheld because the memory of earlier answers was lost at {}.",
+    "threshold": "too few persons are behind them. Ask for larger groups, and check your filter for a mistyped value.",
+    "values": "two persons dominate the values, or nearly all values are equal. Ask for larger groups, or a median.",
+    "remainder": "the table's total and the other groups would leave a few persons over. Merge thin groups with CASE,"
+    " or choose wider bins.",
+    "earlier": "together with an earlier question they would reveal a few persons. Ask for coarser groups, or ask the"
+    " site's officer to allow these figures.",
+    "memory": "the memory of earlier answers is lost. Ask the site's operator.",
+    "full": "the answer, or the memory of earlier answers, has reached its limit of figures. Ask for fewer groups, or"
+    " ask the site's operator.",
 }
 
 
@@ -61,35 +81,143 @@ class FigureTable:
     notes: tuple[str, ...]
 
 
-def figure_table(terms: Terms, pooled: Pooled) -> FigureTable:
+_PaperRow: TypeAlias = tuple[str, list[tuple[FigureCell, int]], bool]
+"""A label, each group's cell with its number of sites, and whether the row is exact."""
+
+
+def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> FigureTable:
+    """The figures of a plan and of its parts. Unless `in_full`, bins and the sums behind a Table 1 are left out.
+
+    Raises:
+        DecodeError: no question has such a plan, or the counts of a Table 1 contradict each other.
+    """
+    if pooled.plan.describes:
+        return paper_table(terms, pooled, TableOne(terms, pooled), in_full=in_full)
     plan, asked = pooled.plan, len(pooled.sites) + len(pooled.missing)
     headings = [
         key.name if key else group.sql for key, group in zip(bare_keys(terms, plan), plan.groups, strict=True)
     ]
-    headings += (form.format(figure.column) for figure in plan.figures for form in _HEADINGS[figure.kind])
-    columns = [terms.column(figure.column) for figure in plan.figures]
+    headings += (form.format(figure.column) for figure in plan.figures for form in _forms(figure, in_full))
     rows: list[tuple[FigureCell, ...]] = []
-    for row in pooled.rows:
-        cells = [FigureCell(NO_VALUE if value is None else column_spelled(value)) for value in row.group]
-        for figure, column, cell in zip(plan.figures, columns, row.cells, strict=True):
-            basis = basis_text(cell, asked)
-            cells += (replace(shown, text=shown.text + basis) for shown in _cells(figure, column, cell))
-        sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
-        exact = "yes" if all(map(_is_exact, columns, row.cells)) else "no"
-        rows.append((*cells, FigureCell(sites), FigureCell(exact)))
+    for part in (pooled, *pooled.parts):
+        if part.plan.where != plan.where:
+            raise DecodeError("a part of the plan has another filter")
+        if not {*part.plan.groups, *part.plan.figures} <= {*plan.groups, *plan.figures}:
+            raise DecodeError("a part of the plan is no total of its figures")
+        columns = [terms.column(figure.column) for figure in part.plan.figures]
+        for row in part.rows:
+            values = dict(zip(part.plan.groups, map(value_text, row.group), strict=True))
+            given = dict(zip(part.plan.figures, zip(columns, row.cells, strict=True), strict=True))
+            cells = [FigureCell(values.get(group, "(all)")) for group in plan.groups]
+            for figure in plan.figures:
+                width = len(_forms(figure, in_full))
+                cells += (
+                    _marked(figure, *given[figure], asked)[:width]
+                    if figure in given
+                    else [FigureCell("")] * width
+                )
+            sites = f"{min(len(cell.sites) for cell in row.cells)} of {asked}"
+            exact = "yes" if all(_is_exact(*pair, asked) for pair in given.values()) else "no"
+            rows.append((*cells, FigureCell(sites), FigureCell(exact)))
     return FigureTable(
         (*map(column_spelled, headings), "sites", "exact"), tuple(rows), tuple(notes_on(pooled))
     )
 
 
-def _is_exact(column: Column | None, cell: PooledCell) -> bool:
-    """Whether all sites gave the figure exactly. A median is exact only if its bounds are also equal."""
-    if not cell.exact:
+def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool = False) -> FigureTable:
+    """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
+    key = bare_keys(terms, pooled.parts[0].plan)[0] if table.by else None
+    prefix = column_spelled(key.name) if key else "group"
+    names = ["all", *(f"{prefix}={value_text(group[0])}" for group in table.groups[1:])]
+    headings = ("characteristic", *(heading for name in names for heading in (name, f"{name}_sites")))
+    rows: list[tuple[FigureCell, ...]] = []
+    for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
+        pairs = ((cell, FigureCell(f"{sites} of {table.asked}")) for cell, sites in cells)
+        row = (FigureCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
+        rows.append((*row, FigureCell("yes" if is_exact else "no")) if in_full else row)
+    notes = [
+        "n counts rows. A percentage is of the n of its column, with the missing values. A group's n is of all."
+    ]
+    if table.by and key is None:
+        notes.append(f"The groups are by {column_spelled(table.by[0].sql)}.")
+    if any(line.kind == "median" for line in table.lines):
+        notes.append(QUANTILES_NOTE)
+    return FigureTable(
+        (*headings, "exact") if in_full else headings, tuple(rows), (*notes, *notes_on(pooled))
+    )
+
+
+def _paper_rows(table: TableOne) -> Iterator[_PaperRow]:
+    for line in table.lines:
+        figures = [figure for cell in line.cells for figure in cell.values()]
+        is_exact = all(figure.is_point and figure.sites == table.asked for figure in figures)
+        cells = [
+            (_paper_cell(line, cell, table.asked), min(figure.sites for figure in cell.values()))
+            for cell in line.cells
+        ]
+        yield _LABELS[line.kind].format(line.column, line.level), cells, is_exact
+
+
+def _paper_cell(line: Line, figures: Mapping[str, Estimate], asked: int) -> FigureCell:
+    """The text of a cell. Only percentages have bounds for a bar: other figures of a column have no common scale."""
+    if line.kind in ("mean", "median"):
+        sites = min((figure.sites for figure in figures.values() if figure.sites), default=0)
+        form, digits = ("{} ({})", _short) if line.kind == "mean" else ("{} [{}, {}]", float_text)
+        text = form.format(
+            *(_bounds_text(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
+        )
+        mark = f" ({sites} of {asked})" if sites < asked else ""
+        return FigureCell(text + mark if sites else WITHHELD)
+    count, percent = figures[line.kind], figures.get("percent")
+    text = "unknown" if (count.low, count.high) == (0, None) else _bounds_text(count, str)
+    if percent is None or (percent.low, percent.high) == (0, 100):
+        return FigureCell(text)
+    return FigureCell(f"{text} ({_bounds_text(percent, '{:.1f}'.format)}%)", percent.low, percent.high)
+
+
+def _bounds_text(figure: Estimate, digits: Callable[[float], str]) -> str:
+    return range_text(*(None if bound is None else digits(bound) for bound in (figure.low, figure.high)))
+
+
+def _short(value: float) -> str:
+    return f"{value:.2f}" if abs(value) >= 1 else f"{value:.3g}"
+
+
+def _further_rows(table: TableOne) -> Iterator[_PaperRow]:
+    for column in table.columns:
+        for figure in (figure for figure in grouping_of(column)[1] if figure.column):
+            given = [table.cell(column.name, group, figure.kind) for group in table.groups]
+            shown = [cell and _marked(figure, column, cell, table.asked) for cell in given]
+            for place, form in enumerate(_HEADINGS[figure.kind]):
+                if form not in _IN_LINES:
+                    texts = (FigureCell(cells[place].text if cells else WITHHELD) for cells in shown)
+                    sites = (len(cell.sites) if cell else 0 for cell in given)
+                    is_exact = all(cell and _is_exact(None, cell, table.asked) for cell in given)
+                    yield form.format(column.name), list(zip(texts, sites, strict=True)), is_exact
+
+
+def value_text(value: str | None) -> str:
+    return NO_VALUE if value is None else column_spelled(value)
+
+
+def _forms(figure: Figure, in_full: bool) -> tuple[str, ...]:  # noqa: FBT001  the caller's own switch
+    forms = _HEADINGS[figure.kind]
+    return forms[:1] if figure.kind == "bins" and not in_full else forms
+
+
+def _is_exact(column: Column | None, cell: PooledCell, asked: int) -> bool:
+    """Whether all sites gave the figure exactly. Bins are always rounded, and their median needs equal bounds."""
+    if not isinstance(cell, PooledBins):
+        return cell.exact
+    if len(cell.sites) < asked:
         return False
-    if column is None or not isinstance(cell, PooledBins):
-        return True
-    low, high = quantile_bounds(column, cell, Fraction(1, 2))
-    return low is not None and low == high
+    return column is None or Estimate(*quantile_bounds(column, cell, Fraction(1, 2))).is_point
+
+
+def _marked(figure: Figure, column: Column | None, cell: PooledCell, asked: int) -> list[FigureCell]:
+    return [
+        replace(shown, text=shown.text + basis_text(cell, asked)) for shown in _cells(figure, column, cell)
+    ]
 
 
 def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[FigureCell]:
@@ -115,7 +243,8 @@ def _cells(figure: Figure, column: Column | None, cell: PooledCell) -> Sequence[
 def _median_and_bins(column: Column, cell: PooledBins) -> list[FigureCell]:
     low, high = quantile_bounds(column, cell, Fraction(1, 2))
     median = range_text(*(None if bound is None else float_text(bound) for bound in (low, high)))
-    bins = (f"{_span_text(column.edges, span)}: {range_text(span.low, span.high)}" for span in cell.spans)
+    spans = intervals(cell, common_ends(cell, len(column.edges)))
+    bins = (f"{_span_text(column.edges, span)}: {range_text(span.low, span.high)}" for span in spans)
     return [FigureCell(median, low, high), FigureCell("; ".join(bins))]
 
 
@@ -157,18 +286,36 @@ def notes_on(pooled: Pooled) -> Iterator[str]:
     """Sentences on all that the figures leave out."""
     if pooled.missing:
         yield f"There is no answer of {', '.join(pooled.missing)}. No figure is exact, and no count has an upper bound."
-    if pooled.plan.groups:
+    if any(part.plan.groups for part in (pooled, *pooled.parts)):
         least = range_text(str(min(pooled.least_groups)), str(max(pooled.least_groups)))
         small = (
             f"Small groups are not shown: a site gives a group only if it has at least {least} persons there."
         )
-        yield "All groups without a row are empty." if pooled.no_others else small
-    cells = [cell for row in pooled.rows for cell in row.cells]
-    causes = sorted({pair for cell in cells for pair in cell.causes})
+        yield "All groups without a row are empty." if pooled.no_others and pooled.plan.groups else small
+    cells = [cell for part in (pooled, *pooled.parts) for row in part.rows for cell in row.cells]
+    causes = sorted({pair for cell in cells for pair in cell.causes if not _is_rounding(cell, pair[0])})
     for wanted, sentence in _CAUSES.items():
         if sites := [pooled.sites[site] for site, cause in causes if cause == wanted]:
-            yield sentence.format(", ".join(sites))
+            yield f"Some figures are ranges or withheld at {', '.join(sites)}: {sentence}"
     if any(basis_text(cell, len(pooled.sites) + len(pooled.missing)) for cell in cells):
         yield "Sums, means, variances and medians rest only on the sites that gave them."
     if len(pooled.sites) > 1:
         yield "A person who is at two sites counts twice."
+
+
+def _is_rounding(cell: PooledCell, site: int) -> bool:
+    """Whether a site gave bins. Before the sixth edition, their rounding has the cause `threshold`."""
+    return isinstance(cell, PooledBins) and site in cell.sites
+
+
+def cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
+    """The day in UTC of each site's data cut. A site with the time 0 has none."""
+    return {site: date_of(time)[:10] if time else None for site, time in sorted(cuts.items())}
+
+
+def cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:
+    dates = cut_dates(cuts)
+    if made := [f"{site} on {day}" for site, day in dates.items() if day]:
+        yield f"Data cut: {', '.join(made)}. Later rows are left out."
+    if others := [site for site, day in dates.items() if not day]:
+        yield f"No data cut at {', '.join(others)}: new rows count at once."

@@ -19,6 +19,8 @@ VALUES_MAX: Final = 20_000
 """Values that a key lists: all codes of a classification of diseases."""
 EDGES_MAX: Final = 256
 """Edges of the bins of a measure: each year of age twice over."""
+CUTOFFS_MAX: Final = 8
+"""Each value at which questions may compare a measure tells more about single values."""
 
 ColumnType: TypeAlias = Literal["text", "integer", "decimal", "float", "date", "boolean"]
 Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
@@ -40,7 +42,8 @@ class Column(Form, frozen=True):
 
     `places` are the digits after the point of a decimal. `values` are all values of a key, as SQL casts them to text;
     without any, it may have every value. `edges` ascend, and divide a measure into bins for medians: bin 0 lies
-    below the first edge, and each edge begins the next bin.
+    below the first edge, and each edge begins the next bin. `cutoffs` ascend, too: conditions may ask whether a
+    measure is below one of them. A policy's file calls the edges `bins`, and the cutoffs `edges`.
     """
 
     name: Name
@@ -50,6 +53,7 @@ class Column(Form, frozen=True):
     places: Annotated[int, msgspec.Meta(ge=0, le=9)] = 0
     values: Annotated[tuple[Name, ...], msgspec.Meta(max_length=VALUES_MAX)] = ()
     edges: Annotated[tuple[_Number, ...], msgspec.Meta(max_length=EDGES_MAX)] = ()
+    cutoffs: Annotated[tuple[_Number, ...], msgspec.Meta(max_length=CUTOFFS_MAX)] = ()
 
     def __post_init__(self) -> None:
         if self.measure and self.type not in ("integer", "decimal", "float"):

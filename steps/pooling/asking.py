@@ -37,6 +37,7 @@ from comity.node.client.pool_forms import (
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.sealing import heading_in
 from comity.protocol.pooling.answer_checks import decode_answer_file, require_fitting
+from comity.protocol.pooling.figure_tables import cut_dates, cut_notes
 from comity.protocol.pooling.figures import PADDED_SIZE, POOLED_TYPE, Answer, QuestionError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
 from comity.protocol.pooling.merging import pool_answers
@@ -60,6 +61,7 @@ from comity.steps.pooling import recording
 from comity.steps.pooling.compiler import CompiledQuestion, compile_question
 from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
 from comity.steps.storage.port import Slot
+from comity.steps.tables.duckdb_types import quoted
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -90,7 +92,10 @@ log = logging.getLogger("comity")
 
 @dataclass(frozen=True, slots=True)
 class PoolRequest:
-    """A question, and the options of `pool`. `table` is the governed asset for the result, with its store."""
+    """A question, and the options of `pool`. `table` is the governed asset for the result, with its store.
+
+    `notes` are added to those of the result.
+    """
 
     sql: str
     sites: Sequence[str] = ()
@@ -102,6 +107,7 @@ class PoolRequest:
     with_proof: bool = False
     table: tuple[Slot, Store] | None = None
     run: str = ""
+    notes: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,10 +121,18 @@ class Outcome:
     table_version: str
     proof: Proof | None
 
+    @property
+    def cuts(self) -> dict[str, int]:
+        """The time of the data cut of each site that has answered; 0 if it has made none."""
+        return {site: answer.cut for site, answer in self.sites.items() if answer.state == "answered"}
+
 
 def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
-    sql: str,
+    sql: str = "",
     *,
+    describe: str = "",
+    by: str = "",
+    columns: Sequence[str] = (),
     sites: Sequence[str] = (),
     partial: bool = False,
     by_site: bool = False,
@@ -135,12 +149,17 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
 
     ```python
     wards = comity.pool("SELECT ward, count(*) AS visits, avg(days) FROM visits GROUP BY ALL")
+    table_one = comity.pool(describe="visits", by="sex")
     ```
 
-    The frame's `attrs` have the `question`, the `version` of the pooled figures, the `sites` and the `notes`.
+    The frame's `attrs` have the `question`, the `version` of the pooled figures, the `sites`, the `notes`, and
+    as `cuts` the day of each site's data cut, or None.
 
     Args:
-        sql: one SELECT on one table.
+        sql: one SELECT on one table. With DESCRIBE before it, it asks for a Table 1.
+        describe: the table for a Table 1, instead of `sql`. The frame then has a row for each figure.
+        by: the key by which a Table 1 is grouped.
+        columns: the columns of a Table 1; by default all. A column that an asked site lacks is left out.
         sites: the members to ask; by default all that offer the table.
         partial: whether to pool without the sites that give no answer. No figure is exact then.
         by_site: whether each site's own figures are rows, too.
@@ -161,23 +180,26 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     """
     if isinstance(sites, str):
         raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+    if isinstance(columns, str):
+        raise ConfigError(f"columns is a list of names: write columns=[{columns!r}]")
     node = node_place(home)
     credential, requester = who_asks(credential, None, None, node)
     if requester is not None:
         raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
-    table = table_for(asset, store)
+    table, client = table_for(asset, store), client_of(node).within(coalition)
+    sql, notes = question_text(client, sql, describe, by, columns, sites)
     request = PoolRequest(
-        sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table
+        sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
     )
-    outcome = pooled(client_of(node).within(coalition), request, _log_state)
+    outcome = pooled(client, request, _log_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
     frame: pd.DataFrame = _frame(outcome.result.table)
-    answered = [site for site, answer in outcome.sites.items() if answer.state == "answered"]
     frame.attrs.update(
         question=outcome.question.question,
         version=outcome.version,
-        sites=answered,
+        sites=list(outcome.cuts),
+        cuts=cut_dates(outcome.cuts),
         notes=list(outcome.result.notes),
     )
     return frame
@@ -217,6 +239,32 @@ def site_state_text(site: str, answer: SiteAnswer) -> str:
     return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
 
 
+def question_text(
+    client: NodeClient, sql: str, describe: str, by: str, columns: Sequence[str], sites: Sequence[str]
+) -> tuple[str, list[str]]:
+    """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
+    if bool(sql) == bool(describe):
+        raise ConfigError("give either one SELECT, or a table to describe")
+    if sql:
+        if by or columns:
+            raise ConfigError(
+                "`by` and `columns` belong to `describe`: write GROUP BY and columns in the SELECT"
+            )
+        return sql, []
+    _, table = compiled_for(client, f"SELECT count(*) FROM {quoted(describe)}")  # noqa: S608  quoted
+    offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
+    names, notes = list[str](), list[str]()
+    for name in columns or [column.name for column in table.terms.columns]:
+        if lacking := [offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)]:
+            notes.append(f"The column {name} is left out: it is not offered by {', '.join(lacking)}.")
+        else:
+            names.append(quoted(name))
+    if not names:
+        raise ConfigError(f"nothing was sent: no column is left. {' '.join(notes)} Choose other sites")
+    items, group = ", ".join(names) if columns or notes else "*", f" GROUP BY {quoted(by)}" if by else ""
+    return f"DESCRIBE SELECT {items} FROM {quoted(table.terms.name)}{group}", notes  # noqa: S608  quoted
+
+
 def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, OfferedTable]:
     """Raises: ConfigError: no site would answer the question as it is written."""
     tables = pool_client.offered_tables(client)
@@ -252,6 +300,10 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
                 " Add it to the [[assets]] of your policy, or end its audit mode"
             )
         compiled, table = compiled_for(client, request.sql)
+        if compiled.plan.describes and request.by_site:
+            raise ConfigError(
+                "nothing was sent: a Table 1 has no rows by site. Ask one site alone, with --sites"
+            )
         sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
         form = QuestionForm(table.terms.name, request.sql.strip(), sites, request.purpose, request.credential)
         question = pool_client.ask(client.within(table.coalition), form)
@@ -270,12 +322,13 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
             )
         _require_all(question, fetched)
         files = {site: _verified_file(course, answer) for site, answer in fetched.items()}
-        outcome = _pool_and_record(course, request, compiled, question, states, files)
+        outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
     except NodeError as exc:
         raise unanswered(StepRefused, "the question has no result", exc) from exc
     unasked = ", ".join(member for member in table.partners if member not in sites)
     basis = f"The result rests on {', '.join(files)}." + f" It has no data of {unasked}." * bool(unasked)
-    return replace(outcome, result=replace(outcome.result, notes=(basis, *outcome.result.notes)))
+    notes = (basis, *cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
+    return replace(outcome, result=replace(outcome.result, notes=notes))
 
 
 def _await_sites(
@@ -327,11 +380,12 @@ def _begin_step(
     """Have the step decided that reads the answers, and begin it."""
     outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
     if request.table is not None:
-        empty = Answer(compiled.plan, compiled.terms.least_group, ())
+        empty = Answer(compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts))
         blank = result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
         names, used = blank.table.column_names, compiled.plan.columns
         # A column under another name may be computed from any column of the question.
-        notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in used]
+        own = () if compiled.plan.describes else used
+        notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in own]
         slot, store = request.table
         outputs.append(OutputForm(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
     form = StepForm(
@@ -408,6 +462,8 @@ def _pool_and_record(
         result = result_table(compiled, answers, missing, by_site=request.by_site)
     except QuestionError as exc:
         raise ConfigError(str(exc)) from None
+    except DecodeError as exc:
+        raise _unreadable("an answer", str(exc)) from exc
     version, stored = recording.record(
         course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
     )

@@ -6,15 +6,18 @@ Each site compiles a partner's text itself. This module imports neither DuckDB n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Final
 
-from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, Figure, Group, Plan, QuestionError
+import msgspec
+
+from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, PARTS_MAX, Figure, Group, Plan, QuestionError
+from comity.protocol.pooling.table_one import grouping_of, groupings, totals_of
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.group_and_filter_sql import group_of, key_or_measure, suggestion, where_of
-from comity.steps.pooling.sql_tokens import TOO_DEEP
-from comity.steps.pooling.sql_tree import ALL, Node, Select, read_select, require_small
+from comity.steps.pooling.sql_tokens import DESCRIPTION, SHARE, TOO_DEEP
+from comity.steps.pooling.sql_tree import ALL, TRUE, Node, Select, read_select, require_small
 from comity.steps.tables.duckdb_types import quoted
 
 KEYS_MAX: Final = 16
@@ -23,8 +26,20 @@ FIGURES_MAX: Final = 128
 """Figures of one question: three for each of forty measures, and the counts."""
 PLAN_BYTES_MAX: Final = ANSWER_BYTES_MAX // 8
 """The SQL of a plan, which each answer repeats."""
+DESCRIBED_MAX: Final = (PARTS_MAX - 1) // 2
+TOTALS_MAX: Final = 8
+"""Different windows of one question. Each is a grouping of its own at the sites."""
 _SPREADS: Final = ("var_samp", "var_pop", "stddev_samp", "stddev_pop")
-_AGGREGATES: Final = ("count", "sum", "avg", "median", "quantile_cont", "quantile_disc", *_SPREADS)
+_AGGREGATES: Final = (
+    "count",
+    "sum",
+    "avg",
+    "median",
+    "quantile_cont",
+    "quantile_disc",
+    "histogram",
+    *_SPREADS,
+)
 _FUNCTIONS: Final = (
     *("round", "floor", "ceil", "abs", "sqrt", "pow", "exp", "ln", "log", "log10", "greatest", "least"),
     *("coalesce", "nullif", "concat", "upper", "lower", "left"),
@@ -36,7 +51,7 @@ _INSTEAD: Final = {
         "it gives one person's value. Write quantile_cont(x, 0.05) or quantile_cont(x, 0.95)",
     ),
     **dict.fromkeys(
-        ("first", "last", "any_value", "list", "array_agg", "string_agg", "mode", "histogram"),
+        ("first", "last", "any_value", "list", "array_agg", "string_agg", "mode"),
         "it gives single values. Group by the key, and write count(*)",
     ),
     **dict.fromkeys(("count_if", "countif"), "group by the condition, and write count(*)"),
@@ -47,6 +62,7 @@ _INSTEAD: Final = {
     **dict.fromkeys(("date_part", "day", "week", "dayofweek"), "write year(x), quarter(x) or month(x)"),
     **dict.fromkeys(("date_diff", "datediff", "age"), "the terms need the difference as a column of its own"),
     **dict.fromkeys(("now", "today", "date"), "write a day, as in DATE '2024-01-31'"),
+    **dict.fromkeys(("rank", "row_number", "lag", "lead"), "compute it from the result"),
     "substr": "write left(x, 3)",
     "sd": "write stddev(x)",
 }
@@ -54,11 +70,15 @@ _INSTEAD: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Statistic:
-    """An aggregate of the question, and the place of its figure in the plan. A `quantile` has a `share`."""
+    """An aggregate of the question, and the place of its figure in the plan. A `quantile` has a `share`.
+
+    With `over`, it is the figure's total within the groups at these places, or as a `share` a count's part of that.
+    """
 
     function: str
     figure: int
     share: Fraction = Fraction(1, 2)
+    over: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,17 +86,21 @@ class CompiledQuestion:
     """A question that sites can answer.
 
     `outputs`, `having` and `order` have no columns. Their nodes `group` and `statistic` have a place in `plan.groups`
-    or `statistics` as their text.
+    or `statistics` as their text. A histogram has two further groups: the bounds of its intervals.
     """
 
     terms: Terms
     plan: Plan
-    statistics: tuple[Statistic, ...]
-    outputs: tuple[tuple[str, Node], ...]
-    having: Node
-    order: tuple[tuple[Node, str], ...]
-    limit: int | None
-    offset: int
+    statistics: tuple[Statistic, ...] = ()
+    outputs: tuple[tuple[str, Node], ...] = ()
+    having: Node = TRUE
+    order: tuple[tuple[Node, str], ...] = ()
+    limit: int | None = None
+    offset: int = 0
+
+    @property
+    def is_histogram(self) -> bool:
+        return any(statistic.function == "histogram" for statistic in self.statistics)
 
 
 def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
@@ -84,7 +108,8 @@ def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
     select = read_select(sql)
     for terms in tables:
         if terms.name == select.table.lower():
-            return _Compiler(terms, select).compiled()
+            compiler = _Compiler(terms, select)
+            return compiler.described() if select.describes else compiler.compiled()
     names = [terms.name for terms in tables]
     raise QuestionError(
         f"the policy describes no table {select.table!r:.80}; {suggestion(select.table, names)}"
@@ -92,7 +117,11 @@ def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
 
 
 def site_sql(plan: Plan, terms: Terms) -> str:
-    """A SELECT that shows people what a site computes, before its checks of single figures."""
+    """A SELECT for the plan and for each part. They show people what a site computes, before its checks."""
+    return ";\n".join(_select_of(part, terms) for part in (plan, *plan.parts))
+
+
+def _select_of(plan: Plan, terms: Terms) -> str:
     persons = f"count(DISTINCT {quoted(terms.person)})" if terms.person else "count(*)"
     items = [group.sql for group in plan.groups]
     for figure in plan.figures:
@@ -176,24 +205,87 @@ class _Compiler:
             item.alias or (node.text if node.kind == "column" else item.written)
             for item, node in zip(select.items, items, strict=True)
         )
-        named = tuple(zip(headings, outputs, strict=True))
+        named = self._with_intervals(list(zip(headings, outputs, strict=True)))
         plan, statistics = self._plan(where), tuple(self._statistics)
         return CompiledQuestion(
             self._terms, plan, statistics, named, having, keys, select.limit, select.offset
         )
+
+    def described(self) -> CompiledQuestion:
+        select, terms = self._select, self._terms
+        items, where = [self._resolved(item.node) for item in select.items], self._resolved(select.where)
+        groups = [_at_place(self._resolved(node), items) for node in select.groups]
+        mistakes = (
+            items != [Node("star")] and any(item.kind != "column" for item in items),
+            any(item.alias for item in select.items),
+            (select.having, select.order, select.limit, select.offset) != (TRUE, [], None, 0),
+            groups[1:] or groups == [ALL],
+            any(map(_has_aggregate, (where, *groups))),
+        )
+        if any(mistakes):
+            raise QuestionError(
+                f"DESCRIBE takes * or bare columns, a WHERE, and one group: write {DESCRIPTION}"
+            )
+        by, condition = tuple(group_of(node, terms) for node in groups), where_of(where, terms)
+        named = [key_or_measure(terms, item.text) for item in items if item.kind == "column"]
+        columns = [
+            key for key in dict.fromkeys(named or terms.columns) if not by or grouping_of(key)[0] != by
+        ]
+        if not 0 < len(columns) <= DESCRIBED_MAX:
+            raise QuestionError(f"a Table 1 has 1 to {DESCRIBED_MAX} columns beside its group: name them")
+        parts: list[Plan] = []
+        for name, (keys, figures) in groupings(terms, by, columns):
+            nodes = (where, Node("column", text=name), *(groups if keys[:1] == by else ()))
+            parts.append(Plan(terms.name, self._used(nodes, ()), condition, keys, figures))
+        used = self._used((where, *groups, *(Node("column", text=key.name) for key in columns)), ())
+        plan = Plan(terms.name, used, condition, (), totals_of(terms), tuple(parts), describes=True)
+        if len(msgspec.json.encode(plan)) > PLAN_BYTES_MAX:
+            raise QuestionError(TOO_DEEP)
+        return CompiledQuestion(terms, plan)
+
+    def _with_intervals(self, outputs: list[tuple[str, Node]]) -> tuple[tuple[str, Node], ...]:
+        """The outputs. The bounds of a histogram's intervals stand before its counts."""
+        if any(statistic.function == "histogram" for statistic in self._statistics):
+            if len(self._statistics) > 1:
+                raise QuestionError(
+                    "a histogram has a row for each interval: ask for other aggregates separately"
+                )
+            name, first = next(iter(self._figures)).column, len(self._groups)
+            place = next(
+                (at for at, (_, node) in enumerate(outputs) if node.texts("statistic")), len(outputs)
+            )
+            bounds = enumerate((f"{name}_from", f"{name}_below"), first)
+            outputs[place:place] = [(heading, Node("group", text=str(at))) for at, heading in bounds]
+        return tuple(outputs)
 
     def _plan(self, where: Node) -> Plan:
         if not self._figures:
             raise QuestionError("sites give only figures about groups: add an aggregate, such as count(*)")
         if len(self._figures) > FIGURES_MAX:
             raise QuestionError(f"a question has at most {FIGURES_MAX} figures: split it")
-        condition = where_of(where, self._terms)
-        if len("".join([condition, *(group.sql for group in self._groups)]).encode()) > PLAN_BYTES_MAX:
+        condition, figures = where_of(where, self._terms), tuple(self._figures)
+        totals: dict[tuple[int, ...], dict[Figure, None]] = {}
+        for statistic in self._statistics:
+            if statistic.over is not None:
+                totals.setdefault(statistic.over, {})[figures[statistic.figure]] = None
+        if len(totals) > TOTALS_MAX:
+            raise QuestionError(f"a question has at most {TOTALS_MAX} different OVER: split it")
+        sql = "".join([condition, *(group.sql for group in self._groups)])
+        if len(sql.encode()) * (1 + len(totals)) > PLAN_BYTES_MAX:
             raise QuestionError(TOO_DEEP)
-        used = {name for node in (where, *self._grouped) for name in node.texts("column")}
-        used.update(figure.column for figure in self._figures)
-        columns = tuple(column.name for column in self._terms.columns if column.name in used)
-        return Plan(self._terms.name, columns, condition, tuple(self._groups), tuple(self._figures))
+
+        def plan(places: Sequence[int], given: tuple[Figure, ...], parts: tuple[Plan, ...] = ()) -> Plan:
+            columns = self._used((where, *(self._grouped[place] for place in places)), given)
+            groups = tuple(self._groups[place] for place in places)
+            return Plan(self._terms.name, columns, condition, groups, given, parts)
+
+        parts = tuple(plan(places, tuple(given)) for places, given in totals.items())
+        return plan(range(len(self._groups)), figures, parts)
+
+    def _used(self, nodes: Sequence[Node], figures: Sequence[Figure]) -> tuple[str, ...]:
+        used = {name for node in nodes for name in node.texts("column")}
+        used.update(figure.column for figure in figures)
+        return tuple(column.name for column in self._terms.columns if column.name in used)
 
     def _resolved(self, node: Node) -> Node:
         """The node with columns as the terms name them, and with the expression of each alias."""
@@ -246,8 +338,12 @@ class _Compiler:
             return Node("group", text=str(self._grouped.index(node)))
         match node.kind:
             case "call" if node.text in _AGGREGATES:
-                place = self._statistics.setdefault(self._statistic(node), len(self._statistics))
-                return Node("statistic", text=str(place))
+                return self._node(self._statistic(node))
+            case "over":
+                return self._node(self._total(*node.parts))
+            case "/":
+                parts = tuple(map(self._pooled, node.parts))
+                return self._share(*parts) or Node("/", parts)
             case "column" if node.text.casefold() in self._outputs:
                 return self._outputs[node.text.casefold()]
             case "column":
@@ -258,6 +354,48 @@ class _Compiler:
                 raise QuestionError("sites give no rows: select keys and aggregates, such as count(*)")
             case _:
                 return Node(node.kind, tuple(map(self._pooled, node.parts)), node.text)
+
+    def _node(self, statistic: Statistic) -> Node:
+        return Node("statistic", text=str(self._statistics.setdefault(statistic, len(self._statistics))))
+
+    def _total(self, call: Node, *partition: Node) -> Statistic:
+        """The total of a count or a sum. Sites give it, because the listed rows lack the small groups."""
+        match call:
+            case Node("call", (Node("call", _, "count" | "sum") as inner,), "sum"):
+                statistic = self._statistic(inner)
+            case _:
+                raise QuestionError(f"OVER takes only the sum of a count or of a sum: {SHARE}")
+        if statistic.figure == self._figures.get(Figure("persons")):
+            raise QuestionError(
+                "a person can be in several groups, so distinct persons have no total: write sum(count(*)) OVER (),"
+                " or count the persons in a question without GROUP BY"
+            )
+        if self._select.having != TRUE:
+            raise QuestionError(
+                "a total cannot follow HAVING: move the condition to WHERE, or filter the result"
+            )
+        if not set(partition) <= set(self._grouped):
+            raise QuestionError("PARTITION BY takes only groups of the question: write them as in GROUP BY")
+        over = tuple(sorted(set(map(self._grouped.index, partition))))
+        return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
+
+    def _share(self, dividend: Node, divisor: Node) -> Node | None:
+        """A count, perhaps scaled, divided by its own total. As one statistic, the quotient has bounds."""
+        match dividend, divisor:
+            case (Node("cast", (count,), "DOUBLE" | "FLOAT"), total) | (
+                count,
+                Node("cast", (total,), "DOUBLE" | "FLOAT"),
+            ):
+                return self._share(count, total)
+            case Node("*", (Node("number") as factor, count) | (count, Node("number") as factor)), _:
+                share = self._share(count, divisor)
+                return share and Node("*", (share, factor))
+            case Node("statistic"), Node("statistic"):
+                own, whole = (list(self._statistics)[int(node.text)] for node in (dividend, divisor))
+                is_share = own != whole and own == replace(whole, over=None) and own.function == "count"
+                return self._node(replace(whole, function="share")) if is_share else None
+            case _:
+                return None
 
     def _place(self, figure: Figure) -> int:
         return self._figures.setdefault(figure, len(self._figures))
@@ -278,6 +416,8 @@ class _Compiler:
                 return Statistic(
                     function, self._place(Figure("values", key_or_measure(self._terms, name).name))
                 )
+            case "histogram", (Node("column", _, name),):
+                return Statistic(function, self._bins(name, "a histogram"))
             case "median", (Node("column", _, name),):
                 return self._quantile(name, Fraction(1, 2))
             case "quantile_cont" | "quantile_disc", (Node("column", _, name), Node("number", _, share)):
@@ -303,13 +443,17 @@ class _Compiler:
             raise QuestionError(f"{name} is a key, and not a measure: group by it, and write count(*)")
         return column
 
-    def _quantile(self, name: str, share: Fraction) -> Statistic:
+    def _bins(self, name: str, what: str) -> int:
         if not self._measure(name).edges:
             raise QuestionError(
-                f"a quantile needs bins, and the terms give {name} none: write avg({name}), or add bins to the policy"
+                f"{what} needs bins, and the terms give {name} none: write avg({name}), or add bins to the policy"
             )
+        return self._place(Figure("bins", name))
+
+    def _quantile(self, name: str, share: Fraction) -> Statistic:
+        place = self._bins(name, "a quantile")
         if not 0 < share < 1:
             raise QuestionError(
                 "the share of a quantile lies above 0 and below 1: write 0.05 or 0.95 for the ends"
             )
-        return Statistic("quantile", self._place(Figure("bins", name)), share)
+        return Statistic("quantile", place, share)

@@ -2,16 +2,20 @@
 
 No value may make this SQL fail: the failure would tell the asker that somebody has the value. So constants have the
 type of their key, a bin is never larger than its value, and dates are built only within the years 1 to 9999.
+
+A measure that is no key may only be tested for NULL, and compared at the edges that its terms name.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from difflib import get_close_matches
+from fractions import Fraction
 from functools import lru_cache
 from typing import Final
 
@@ -26,6 +30,7 @@ _COMPARED_MAX: Final = 2_000
 _NUMERIC: Final = ("integer", "decimal", "float")
 _BOOLEANS: Final = {"true": "true", "1": "true", "false": "false", "0": "false"}
 _MIRRORED: Final = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_NEXT_INTEGER: Final = {">": ">=", "<=": "<"}
 _CONDITIONS: Final = (*COMPARISONS.values(), "AND", "OR", "NOT", "IS", "IN", "BETWEEN", "LIKE")
 _FIRST_MONTH: Final = {"year": "1", "quarter": "quarter({0}) * 3 - 2", "month": "month({0})"}
 _BINS: Final = {
@@ -80,20 +85,24 @@ def _conjuncts(node: Node) -> Iterator[Node]:
 
 
 class _Key:
-    """Writes expressions over the one key that a node has."""
+    """Writes expressions over the one key or measure that a node has."""
 
     def __init__(self, node: Node, terms: Terms, what: str, instead: str) -> None:
         columns = [key_or_measure(terms, name) for name in node.texts("column")]
-        for column in (column for column in columns if not column.key):
-            keys = suggestion("", [key.name for key in terms.columns if key.key])
-            raise QuestionError(f"{column.name} is a measure, and {what} needs a key; {keys}")
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
             raise QuestionError(f"{what} has exactly one key, and this one has {names}: {instead}")
         self._column, self._sql = columns[0], quoted(columns[0].name)
 
     def _refusal(self) -> QuestionError:
-        name = self._column.name
+        name, edges = self._column.name, self._column.cutoffs
+        if not self._column.key:
+            instead = "add edges to its terms"
+            if edges:
+                instead = f"compare it by >= or < with {' or '.join(edges)}"
+            return QuestionError(
+                f"{name} is a measure, and its values stay hidden: write {name} IS NOT NULL, or {instead}"
+            )
         return QuestionError(
             f"sites do not compute this expression over {name}: write {name}, {_BINS[self._column.type].format(name)},"
             " or a CASE that compares it with constants"
@@ -101,6 +110,8 @@ class _Key:
 
     def value(self, node: Node) -> Group:
         match node:
+            case Node("column") if not self._column.key:
+                raise self._refusal()
             case Node("column"):
                 return Group(self._sql, self._column.type)
             case Node(kind) if kind in _CONDITIONS:
@@ -210,6 +221,8 @@ class _Key:
                 return f"({f' {node.kind} '.join(map(self.condition, parts))})"
             case Node("NOT", (operand,)):
                 return f"NOT ({self.condition(operand)})"
+            case Node("IS", (Node("column"), Node("null"))):
+                return f"{self._sql} IS NULL"
             case Node("IS", (operand, Node("null"))):
                 return f"{self.value(operand).sql} IS NULL"
             case Node("IS", (operand, Node("boolean", _, truth))):
@@ -241,6 +254,8 @@ class _Key:
         return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
 
     def _comparison(self, operator: str, subject: Node, *others: Node) -> str:
+        if subject.kind == "column" and not self._column.key:
+            return self._at_edge(operator, others[0])
         value = self.value(subject)
         texts = [self._constant(other, value.type) for other in others]
         if subject.kind == "column" and operator in ("=", "<>", "IN"):
@@ -248,6 +263,18 @@ class _Key:
         constants = [_in_sql(text, value.type) for text in texts]
         listed = f"({', '.join(constants)})" if operator == "IN" else " AND ".join(constants)
         return f"{value.sql} {operator} {listed}"
+
+    def _at_edge(self, operator: str, constant: Node) -> str:
+        """A comparison of a measure. Its SQL has the terms' own text of the edge."""
+        value: Fraction = Fraction(self._constant(constant, self._column.type))
+        if self._column.type == "integer" and operator in _NEXT_INTEGER:
+            operator, value = _NEXT_INTEGER[operator], Fraction(math.floor(value) + 1)
+        if operator not in (">=", "<"):
+            raise self._refusal()
+        for edge in self._column.cutoffs:
+            if Fraction(edge) == value:
+                return f"{self._sql} {operator} {edge}"
+        raise self._refusal()
 
     def _require_listed(self, texts: Sequence[str]) -> None:
         column = self._column

@@ -13,6 +13,7 @@ from comity.steps.pooling.compiler import CompiledQuestion
 from comity.steps.pooling.sql_tree import Node
 from comity.steps.tables.duckdb_types import literal
 
+_WITH_BOUNDS: Final = ("count", "quantile", "share", "histogram")
 _OPPOSITE: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<", "=": "<>", "<>": "="}
 
 
@@ -65,10 +66,10 @@ class Ranges:
     compiled: CompiledQuestion
 
     def has_bounds(self, node: Node) -> bool:
-        """Whether the node is a count or a quantile, perhaps rounded, or scaled by a positive constant."""
+        """Whether the node is a count, a share or a quantile, perhaps rounded, or scaled by a positive constant."""
         match node:
             case Node("statistic", _, place):
-                return self.compiled.statistics[int(place)].function in ("count", "quantile")
+                return self.compiled.statistics[int(place)].function in _WITH_BOUNDS
             case Node("call", (operand,) | (operand, Node("number")), "round" | "floor" | "ceil"):
                 return self.has_bounds(operand)
             case Node("cast", (operand,), target) if target not in ("TEXT", "VARCHAR", "BOOLEAN", "DATE"):

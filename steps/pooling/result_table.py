@@ -27,10 +27,12 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.answer_checks import bare_keys
 from comity.protocol.pooling.figure_tables import (
     NO_VALUE,
+    QUANTILES_NOTE,
     WITHHELD,
     basis_text,
     float_text,
     notes_on,
+    paper_table,
     range_text,
 )
 from comity.protocol.pooling.figures import Answer, QuestionError
@@ -43,14 +45,16 @@ from comity.protocol.pooling.merging import (
     quantile_bounds,
     quotient,
 )
+from comity.protocol.pooling.table_one import TableOne
 from comity.protocol.pooling.terms import Column
 from comity.protocol.writing.spelling import column_spelled
 from comity.steps.pooling.compiler import CompiledQuestion, Statistic
 from comity.steps.pooling.group_and_filter_sql import key_or_measure
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql
 from comity.steps.pooling.sql_tree import Node
+from comity.steps.pooling.statistic_cells import by_statistic
 from comity.steps.storage.disk.file_system import copy_rights
-from comity.steps.tables.duckdb_types import literal
+from comity.steps.tables.duckdb_types import literal, quoted
 
 pa: Any = importlib.import_module("pyarrow")
 
@@ -64,18 +68,29 @@ _SETTINGS: Final[dict[str, Any]] = {
     "autoload_known_extensions": False,
     "lock_configuration": True,
 }
+_FIGURE_TYPES: Final = {
+    **dict.fromkeys(("column", "level", "group", "statistic"), "VARCHAR"),
+    **dict.fromkeys(("value", "low", "high"), "DOUBLE"),
+    "sites": "VARCHAR",
+    "exact": "BOOLEAN",
+}
+"""The columns of a Table 1 for programs."""
 _FORMULA: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\uff0d\uff20])?')
 """A place at which some spreadsheet begins a cell, and the sign that would begin a formula there."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResultTable:
-    """A result as a table of Arrow, and as texts for people. The schema depends only on the question."""
+    """A result as a table of Arrow, and as texts for people. The schema depends only on the question.
+
+    With `is_paper`, the texts are a Table 1, and a CSV file holds them. The table then has a row for each figure.
+    """
 
     table: Any
     headings: tuple[str, ...]
     texts: tuple[tuple[str, ...], ...]
     notes: tuple[str, ...]
+    is_paper: bool = False
 
 
 class _Value(NamedTuple):
@@ -94,15 +109,17 @@ def result_table(
     """The result of a question. With `by_site`, a row for each site follows each pooled row.
 
     Raises:
-        DecodeError: as `pool_answers`.
+        DecodeError: as `pool_answers`, or counts exceed their total.
         QuestionError: the answers have another plan, or an expression fails.
     """
     pooled = pool_answers(compiled.terms, answers, missing)
     if pooled.plan != compiled.plan:
         raise QuestionError("the sites have answered another question: ask again")
+    if compiled.plan.describes:
+        return _table_one(compiled, pooled)
     groups = [row.group for row in pooled.rows]
     of_sites = (pool_answers(compiled.terms, {site: answers[site]}, groups=groups) for site in pooled.sites)
-    sources = [pooled, *of_sites] if by_site else [pooled]
+    sources = [by_statistic(compiled, source, pooled) for source in (pooled, *(of_sites if by_site else ()))]
     computed = _run_query(compiled, list(_inputs(compiled, sources)))
     rows, ranges = computed.to_pylist(), Ranges(compiled)
     names, headings = _names(compiled, by_site=by_site)
@@ -112,16 +129,40 @@ def result_table(
         cells = [_cell_text(ranges, place, row, source) for place in range(len(compiled.outputs))]
         sites = f"{row['sites']} of {len(source.sites) + len(source.missing)}"
         texts.append((*([row["site"]] if by_site else []), *cells, sites, "yes" if row["exact"] else "no"))
-    notes = (*notes_on(pooled), *_notes(compiled, pooled, rows, texts))
+    notes = (*notes_on(pooled), *_notes(compiled, sources[0], rows, texts))
     return ResultTable(
         computed.select(list(names)).rename_columns(list(names.values())), headings, tuple(texts), notes
     )
 
 
+def _table_one(compiled: CompiledQuestion, pooled: Pooled) -> ResultTable:
+    table = TableOne(compiled.terms, pooled)
+    paper = paper_table(compiled.terms, pooled, table)
+    with duckdb.connect(config=_SETTINGS) as database:
+        _load(database, _FIGURE_TYPES, list(_figure_rows(table)))
+        figures = pa.RecordBatchReader.from_stream(database.table("figures")).read_all()
+    texts = tuple(tuple(cell.text for cell in row) for row in paper.rows)
+    return ResultTable(figures, paper.headings, texts, paper.notes, is_paper=True)
+
+
+def _figure_rows(table: TableOne) -> Iterator[list[object]]:
+    """The rows with `_FIGURE_TYPES`. As in other results, a partial mean has a value, and a range has none."""
+    for line in table.lines:
+        for group, figures in zip(table.groups, line.cells, strict=True):
+            label = next((NO_VALUE if value is None else value for value in group), None)
+            for name, figure in figures.items():
+                is_exact = figure.is_point and figure.sites == table.asked
+                value = figure.low if is_exact or line.kind == "mean" else None
+                bounds = (figure.low, figure.high) if is_exact or line.kind != "mean" else (None, None)
+                statistic = "missing_percent" if (line.kind, name) == ("missing", "percent") else name
+                sites = f"{figure.sites} of {table.asked}"
+                yield [line.column, line.level, label, statistic, value, *bounds, sites, is_exact]
+
+
 def require_runs(compiled: CompiledQuestion) -> None:
     """Raises: QuestionError: DuckDB cannot compute the expressions, whatever the sites answer."""
-    unset = [part for _ in compiled.statistics for part in (None, None, True, True, "")]
-    _run_query(compiled, [[0, 0, ALL_SITES, 0, True, *[None] * len(compiled.plan.groups), *unset]])
+    unset = [part for _ in compiled.statistics for part in (None, None, True, True, "", 0)]
+    _run_query(compiled, [[0, 0, ALL_SITES, 0, 0, True, *[None] * len(_group_types(compiled)), *unset]])
 
 
 def _measure(compiled: CompiledQuestion, statistic: Statistic) -> Column:
@@ -148,31 +189,48 @@ def _inputs(compiled: CompiledQuestion, sources: Sequence[Pooled]) -> Iterator[l
     """The rows of the table `figures`, with the columns of `_input_types`."""
     for number, source in enumerate(sources):
         for place, row in enumerate(source.rows):
-            cells = [row.cells[statistic.figure] for statistic in compiled.statistics]
+            cells, asked = row.cells, len(source.sites) + len(source.missing)
             parts, is_exact = list[object](), True
             for statistic, cell in zip(compiled.statistics, cells, strict=True):
                 value = _value(compiled, statistic, cell)
-                is_whole = value.is_known and len(cell.sites) == len(source.sites) + len(source.missing)
-                parts += (*value, is_whole, str(cell.sites))
+                is_whole = value.is_known and len(cell.sites) == asked
+                parts += (*value, is_whole, str(cell.sites), len(cell.sites))
                 is_exact &= is_whole
             site = source.sites[0] if number else ALL_SITES
-            yield [number, place, site, min(len(cell.sites) for cell in cells), is_exact, *row.group, *parts]
+            sites = min(len(cell.sites) for cell in cells)
+            yield [number, place, site, sites, asked, is_exact, *row.group, *parts]
+
+
+def _group_types(compiled: CompiledQuestion) -> list[str]:
+    pairs = zip(bare_keys(compiled.terms, compiled.plan), compiled.plan.groups, strict=True)
+    types = [(key or Column("bins", group.type)).sql_type for key, group in pairs]
+    return [*types, "DOUBLE", "DOUBLE"] if compiled.is_histogram else types
 
 
 def _input_types(compiled: CompiledQuestion) -> dict[str, str]:
-    types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "exact": "BOOLEAN"}
-    for place, key in enumerate(bare_keys(compiled.terms, compiled.plan)):
-        types[f"group_{place}"] = (key or Column("bins", compiled.plan.groups[place].type)).sql_type
+    types = {"source": "INT", "place": "INT", "site": "VARCHAR", "sites": "BIGINT", "asked": "INT"}
+    types["exact"] = "BOOLEAN"
+    types |= {f"group_{place}": sql_type for place, sql_type in enumerate(_group_types(compiled))}
     for place, statistic in enumerate(compiled.statistics):
-        number = "BIGINT" if statistic.function == "count" else "DOUBLE"
+        number = "BIGINT" if statistic.function in ("count", "histogram") else "DOUBLE"
         if statistic.function == "sum":
             column = _measure(compiled, statistic)
             number = {"integer": "HUGEINT", "decimal": f"DECIMAL(38,{column.places})"}.get(
                 column.type, number
             )
         parts = {"low": number, "high": number, "known": "BOOLEAN", "exact": "BOOLEAN", "basis": "VARCHAR"}
-        types |= {f"{name}_{place}": sql_type for name, sql_type in parts.items()}
+        types |= {f"{name}_{place}": sql_type for name, sql_type in (parts | {"sites": "INT"}).items()}
     return types
+
+
+def _load(database: Any, types: Mapping[str, str], inputs: Sequence[Sequence[object]]) -> None:
+    """Create the table `figures`."""
+    numbered = enumerate(types.items(), 1)
+    columns = (
+        f"CAST(parts[{place}] AS {sql_type}) AS {quoted(name)}" for place, (name, sql_type) in numbered
+    )
+    rows = f"""SELECT unnest(from_json({literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
+    database.execute(f"CREATE TABLE figures AS SELECT {', '.join(columns)} FROM ({rows})")
 
 
 def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -> Any:
@@ -184,12 +242,11 @@ def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -
             value = f"CASE WHEN exact_{node.texts('statistic')[0]} THEN {value} END"
             items += (f"{low} AS out_{place}_low", f"{high} AS out_{place}_high")
         items += (f"{value} AS out_{place}", f"{known_sql(node)} AS has_{place}")
-    types = enumerate(_input_types(compiled).items(), 1)
-    columns = ", ".join(f"CAST(parts[{place}] AS {sql_type}) AS {name}" for place, (name, sql_type) in types)
-    rows = f"""SELECT unnest(from_json({literal(msgspec.json.encode(inputs).decode())}, '[["VARCHAR"]]')) AS parts"""
+        if sites := ", ".join(f"sites_{statistic}" for statistic in node.texts("statistic")):
+            items.append(f"least({sites}) || ' of ' || asked AS out_{place}_sites")
     query = f"SELECT {', '.join(items)} FROM figures JOIN ({ranges.chosen_rows()}) USING (place)"
     with duckdb.connect(config=_SETTINGS) as database:
-        database.execute(f"CREATE TABLE figures AS SELECT {columns} FROM ({rows})")
+        _load(database, _input_types(compiled), inputs)
         try:
             database.execute(f"CREATE TABLE result AS {query} ORDER BY rank, source")
         except duckdb.Error as exc:
@@ -204,14 +261,23 @@ def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str]
     """The names of the computed columns in the result, and the headings. A name that is taken gets a number."""
     names = {"site": "site"} if by_site else {}
     headings, taken = [*names], {*names, "sites", "exact"}
-    for place, (wanted, node) in enumerate(compiled.outputs):
-        suffixes = ("", "_low", "_high") if Ranges(compiled).has_bounds(node) else ("",)
+
+    def take(wanted: str, suffixes: Sequence[str]) -> str:
         numbered = (f"{wanted}_{number}" if number else wanted for number in count())
         name = next(
             name for name in numbered if taken.isdisjoint((name + suffix).casefold() for suffix in suffixes)
         )
         taken.update((name + suffix).casefold() for suffix in suffixes)
-        names |= {f"out_{place}{suffix}": name + suffix for suffix in suffixes}
+        return name
+
+    ranges = Ranges(compiled)
+    endings = [("", "_low", "_high") if ranges.has_bounds(node) else ("",) for _, node in compiled.outputs]
+    # A name that the question gives wins over the name of a column of sites.
+    chosen = [take(wanted, endings[place]) for place, (wanted, _) in enumerate(compiled.outputs)]
+    for place, name in enumerate(chosen):
+        names |= {f"out_{place}{suffix}": name + suffix for suffix in endings[place]}
+        if compiled.outputs[place][1].texts("statistic"):
+            names[f"out_{place}_sites"] = take(f"{name}_sites", ("",))
         headings.append(column_spelled(name))
     return names | {"sites": "sites", "exact": "exact"}, (*headings, "sites", "exact")
 
@@ -219,8 +285,7 @@ def _names(compiled: CompiledQuestion, *, by_site: bool) -> tuple[dict[str, str]
 def _cells_of(
     compiled: CompiledQuestion, node: Node, cells: Sequence[PooledCell]
 ) -> list[tuple[Statistic, PooledCell]]:
-    statistics = (compiled.statistics[int(place)] for place in node.texts("statistic"))
-    return [(statistic, cells[statistic.figure]) for statistic in statistics]
+    return [(compiled.statistics[place], cells[place]) for place in map(int, node.texts("statistic"))]
 
 
 def _cell_text(ranges: Ranges, place: int, row: Mapping[str, Any], source: Pooled) -> str:
@@ -253,14 +318,17 @@ def _notes(
     compiled: CompiledQuestion, pooled: Pooled, rows: Sequence[Any], texts: Sequence[Sequence[str]]
 ) -> Iterator[str]:
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
-        yield "A median or quantile is the range of the bins that hold it."
+        yield QUANTILES_NOTE
+    if compiled.is_histogram:
+        yield "Sites round the counts of bins, and join thin bins. The intervals are those that all sites have."
     if any(_NOT_COMPUTED in row for row in texts):
         yield "An expression is not computed from a range, or from figures that rest on different sites."
     if not all(row["is_sure"] for row in rows):
         yield "HAVING could not be decided for a range or a withheld figure. Such rows stay, and are not exact."
     nodes = (node for node, _ in compiled.order)
     keys = (pair for node in nodes for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
-    if not all(cell.exact and _value(compiled, statistic, cell).is_known for statistic, cell in keys):
+    asked = len(pooled.sites) + len(pooled.missing)
+    if not all(len(cell.sites) == asked and _value(compiled, key, cell).is_known for key, cell in keys):
         yield "ORDER BY uses figures that are not exact, and the lower bound of a range. The true order may differ."
 
 
@@ -280,7 +348,7 @@ def write_result(result: ResultTable, path: Path) -> None:
         with draft.open("xb") as file:
             copy_rights(draft, path)
             if path.suffix.lower() == ".csv":
-                file.write(_csv(result.table))
+                file.write(_csv(result))
             else:
                 importlib.import_module("pyarrow.parquet").write_table(result.table, file)
             file.flush()
@@ -293,14 +361,16 @@ def write_result(result: ResultTable, path: Path) -> None:
             draft.unlink()
 
 
-def _csv(table: Any) -> bytes:
+def _csv(result: ResultTable) -> bytes:
     def cell(value: object) -> str:
         if isinstance(value, str):
             inert = _FORMULA.sub(lambda start: f"{start[1]}'{start[2]}" if start[2] else start[0], value)
             return '"' + inert.replace('"', '""') + '"'
         return "" if value is None else _plain(value)
 
-    rows = [table.column_names, *(row.values() for row in table.to_pylist())]
+    rows: list[Any] = [result.headings, *result.texts]
+    if not result.is_paper:
+        rows = [result.table.column_names, *(row.values() for row in result.table.to_pylist())]
     text = "".join(",".join(map(cell, row)) + "\r\n" for row in rows)
     # Spreadsheets know UTF-8 only by its mark.
     return text.encode("ascii" if text.isascii() else "utf-8-sig")

@@ -23,23 +23,23 @@ CALL: Final = "call_"
 """The prefix that hides a function's name from sqlglot."""
 EXAMPLE: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
 ONE_TABLE: Final = "ask one SELECT about one table. A site joins its tables before it offers them"
+DESCRIPTION: Final = "DESCRIBE SELECT age, ward FROM visits GROUP BY sex"
+SHARE: Final = "write a share as in count(*) / sum(count(*)) OVER (), or with OVER (PARTITION BY sex)"
 TOO_DEEP: Final = "the question is too long or too deeply nested: split it into several questions"
 
 _CLAUSE: Final = re.compile("SELECT|FROM|WHERE|GROUP BY|HAVING|ORDER BY|LIMIT|OFFSET")
 _KEPT: Final = re.compile(
     r"ALL|AND|AS|ASC|BETWEEN|CASE|DESC|DISTINCT|ELSE|END|FALSE|IN|IS|ISNULL|LIKE|NOT|NOTNULL|NULL|OR|THEN|TRUE|WHEN"
-    r"|[-+*/(),.<>=]|//|::|\|\||[<>!=]=|<>"
+    r"|PARTITION BY|[-+*/(),.<>=]|//|::|\|\||[<>!=]=|<>"
 )
-_PAIR: Final = re.compile(r"NULLS (FIRST|LAST)|WITHIN GROUP|(CAST|EXTRACT) \(|DATE '")
+_PAIR: Final = re.compile(r"NULLS (FIRST|LAST)|WITHIN GROUP|(CAST|EXTRACT|OVER) \(|DATE '")
 _TYPE: Final = re.compile(
     "(BIG|SMALL)?INT|INTEGER|DOUBLE( PRECISION)?|FLOAT|REAL|DECIMAL|NUMERIC|VARCHAR|TEXT|DATE|BOOL(EAN)?"
 )
 _INSTEAD: Final = {
     **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
-    **dict.fromkeys(("OVER (", "QUALIFY", "WINDOW"), "compute shares and ranks from the result"),
-    **dict.fromkeys(
-        ("ROLLUP (", "CUBE (", "GROUPING SETS"), "ask for the totals first, and then for the groups"
-    ),
+    **dict.fromkeys(("QUALIFY", "WINDOW"), SHARE),
+    **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "write totals as in sum(count(*)) OVER ()"),
     **dict.fromkeys(
         ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"
     ),
@@ -61,7 +61,7 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
     while words[-1:] == [";"]:
         words.pop()
     if words[:1] != ["SELECT"]:
-        raise QuestionError(f"a question is one SELECT, such as: {EXAMPLE}")
+        raise QuestionError(f"a question is one SELECT, such as: {EXAMPLE}. A Table 1 is: {DESCRIPTION}")
     padded = ["", "", *words, "", "", "", "", ""]
     plain = [
         Token(*_plain(token, padded[place : place + 8]), token.line, token.col, token.start, token.end)
@@ -108,6 +108,8 @@ def _require_flat(words: Sequence[str]) -> None:
             raise QuestionError("a question cannot have DISTINCT FROM: write x <> 1 OR x IS NULL")
         if (*opened[-1:], word) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
             continue
+        if (*opened[-1:], word) == ("OVER", "ORDER BY"):
+            raise QuestionError(f"a question cannot have running totals or ranks: {SHARE}")
         if _CLAUSE.fullmatch(word):
             clauses[word] += 1
             if clauses[word] + len(opened) > 1:

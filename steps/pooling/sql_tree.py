@@ -55,6 +55,7 @@ _ARGUMENTS: Final = {
     "Identifier": "this quoted",
     "Literal": "this is_string",
     "Ordered": "this desc nulls_first",
+    "Window": "this partition_by over",
 }
 """The classes of sqlglot that a question may have, each with the arguments that may be set."""
 _INSTEAD: Final = {
@@ -92,7 +93,7 @@ class Node:
     """An expression. `kind` is an operator of SQL, or a word in lower case, such as `call`, `name` or `number`.
 
     `text` is the name of a function, a column or a type, or a constant. A `case` has pairs of condition and value, and
-    then its last value.
+    then its last value. An `over` has a function, and then the groups of its PARTITION BY.
     """
 
     kind: str
@@ -105,8 +106,7 @@ class Node:
         object.__setattr__(self, "size", 1 + len(self.text) + sum(part.size for part in self.parts))
         object.__setattr__(self, "depth", 1 + max((part.depth for part in self.parts), default=0))
         require_small([self])
-        if self.depth > DEPTH_MAX:
-            raise QuestionError(TOO_DEEP)
+        _require_shallow(self.depth)
 
     def walk(self) -> Iterator[Node]:
         waiting: list[Node] = [self]
@@ -117,6 +117,11 @@ class Node:
     def texts(self, kind: str) -> list[str]:
         """The distinct texts of all nodes of one kind."""
         return list(dict.fromkeys(node.text for node in self.walk() if node.kind == kind))
+
+
+def _require_shallow(depth: int) -> None:
+    if depth > DEPTH_MAX:
+        raise QuestionError(TOO_DEEP)
 
 
 def require_small(nodes: Iterable[Node]) -> None:
@@ -138,7 +143,10 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Select:
-    """A question as it is written. `order` has each expression with its direction in SQL."""
+    """A question as it is written. `order` has each expression with its direction in SQL.
+
+    With `describes`, the text begins with DESCRIBE, and asks for a Table 1.
+    """
 
     table: str
     items: list[Item]
@@ -148,11 +156,12 @@ class Select:
     order: list[tuple[Node, str]]
     limit: int | None
     offset: int
+    describes: bool
 
 
 def read_select(sql: str) -> Select:
     """Raises: QuestionError: the text is not a SELECT of the allowed forms."""
-    tree, texts = _parsed(sql.removeprefix("\ufeff"))
+    tree, texts, describes = _parsed(sql.removeprefix("\ufeff"))
     for node in tree.walk():
         _require_allowed(node)
     clauses = {name: clause for name, clause in tree.args.items() if clause}
@@ -174,21 +183,23 @@ def read_select(sql: str) -> Select:
     items = [Item(read(item.unalias()), item.alias, text) for item, text in selected]
     group_keys = [*([ALL] if is_all else []), *map(read, groups)]
     sort_keys = [(read(key.this), _direction(key)) for key in order]
-    return Select(table.name, items, where, group_keys, having, sort_keys, limit, offset or 0)
+    return Select(table.name, items, where, group_keys, having, sort_keys, limit, offset or 0, describes)
 
 
-def _parsed(sql: str) -> tuple[Any, list[str]]:
+def _parsed(sql: str) -> tuple[Any, list[str], bool]:
     if len(sql) > QUESTION_CHARS_MAX:
         raise QuestionError(f"a question has at most {QUESTION_CHARS_MAX:,} characters: split it")
     if re.search("[\0\ud800-\udfff]", sql):
         raise QuestionError("the question is not text: save it as UTF-8")
     dialect = DuckDB()
     try:
-        tokens = plain_tokens(sql, dialect.tokenize(sql))
+        written = dialect.tokenize(sql)
+        describes = [sql[token.start : token.end + 1].upper() for token in written[:1]] == ["DESCRIBE"]
+        tokens = plain_tokens(sql, written[1:] if describes else written)
         spelled = [plain for token in tokens for plain in _spelled_out(token)]
         if _UNCLEAR.search(" ".join(token.token_type.name for token in spelled)):
             raise QuestionError(_BRACKETS)
-        return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens)
+        return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens), describes
     except TokenError as exc:
         raise QuestionError("the SQL cannot be read: close each quote and each comment") from exc
     except RecursionError as exc:
@@ -251,8 +262,7 @@ class _Reader:
         def parts(*nodes: Any) -> tuple[Node, ...]:
             return tuple(self.read(part, depth + 1) for part in nodes)
 
-        if depth > DEPTH_MAX:
-            raise QuestionError(TOO_DEEP)
+        _require_shallow(depth)
         match kind := _kind(node := _with_is_last(node)):
             case _ if kind in _BINARY:
                 binary = Node(_BINARY[kind], parts(node.this, node.expression))
@@ -269,6 +279,8 @@ class _Reader:
                 return Node("distinct", parts(*node.expressions))
             case "Anonymous":
                 return _call(node.name.removeprefix(CALL), parts(*node.expressions))
+            case "Window":
+                return Node("over", parts(node.this, *(node.args.get("partition_by") or ())))
             case "Extract":
                 return _call("date_part", parts(node.this, node.expression))
             case "WithinGroup" if _kind(node.expression) == "Order":

@@ -14,7 +14,7 @@ VISITS = Terms(
         Column("died", "boolean", key=True),
         Column("bmi", "float", key=True, measure=True),
         Column("cost", "decimal", key=True, measure=True, places=2),
-        Column("days", "integer", measure=True),
+        Column("days", "integer", measure=True, cutoffs=("3", "7")),
         Column('O"dd name', "text", key=True),
     ),
     least_group=5,

@@ -11,13 +11,14 @@ from comity.node.cli.provenance.report_words import say_members_changed
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.words import short, when
-from comity.protocol.pooling.figure_tables import figure_table
+from comity.protocol.pooling.figure_tables import FigureTable, cut_dates, cut_notes, figure_table
 from comity.protocol.pooling.files import read_proof
 
 
 def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
     report = verify_proof(read_proof(data), pinned, ENGINES)
-    question = report.question
+    # The counts of all bins fill screens. They are in the JSON.
+    question, figures = report.question, figure_table(report.terms, report.pooled, in_full=False)
     value = {
         "verified": True,
         "level": report.records.level,
@@ -30,13 +31,14 @@ def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
         "purpose": question.body.purpose,
         "asked": list(question.body.sites),
         "sites": list(report.pooled.sites),
+        "cuts": cut_dates(report.cuts),
         "version": report.version.hex(),
         "pooled": msgspec.to_builtins(report.pooled),
     }
-    show(value, as_json, lambda out: _say(out, report, pinned))
+    show(value, as_json, lambda out: _say(out, report, pinned, figures))
 
 
-def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
+def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable) -> None:
     question, pooled, records = report.question, report.pooled, report.records
     out.print(
         f"Verified: {records.level}. Coalition {pinned.name}, fingerprint {fingerprint(pinned).hex()}.",
@@ -52,17 +54,11 @@ def _say(out: Console, report: PooledReport, pinned: Roots) -> None:
     if pooled.plan.where:
         out.print(Verbatim(f"They counted the rows with {pooled.plan.where}."))
     out.print(f"Pooled again, their answers give the figures of version {short(report.version.hex())}:", "")
-    figures = figure_table(report.terms, pooled)
-    # The counts of all bins fill screens. They are in the JSON.
-    shown = [place for place, heading in enumerate(figures.headings) if not heading.startswith("bins of ")]
-    table(
-        out,
-        [figures.headings[place] for place in shown],
-        ([row[place].text for place in shown] for row in figures.rows),
-        "No group has left any site.",
-    )
+    rows = ([cell.text for cell in row] for row in figures.rows)
+    table(out, figures.headings, rows, "No group has left any site.")
     out.print(
         "",
+        *cut_notes(report.cuts),
         *figures.notes,
         "The proof does not cover arithmetic on these figures, HAVING and ORDER BY, or whether a site's data are true.",
     )

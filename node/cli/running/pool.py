@@ -45,6 +45,7 @@ app = new_app()
     app,
     "pool",
     "comity pool --tables",
+    "comity pool --describe visits --by sex --out table1.csv",
     'comity pool "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) FROM visits GROUP BY ALL"',
     'comity pool "SELECT sex, median(days) FROM visits GROUP BY sex" --out days.csv --proof days.proof',
     statuses=f"{STATUSES[:-1]}; {DEFERRED} a site's answer or a quorum is missing.",
@@ -52,6 +53,14 @@ app = new_app()
 def pool(
     at: CommonOptions,
     sql: Annotated[str, argument("SQL", "One SELECT on one offered table.")] = "",
+    describe: Annotated[
+        str, option("TABLE", "Make a Table 1 of this table, instead of asking a SELECT.", "--describe")
+    ] = "",
+    by: Annotated[str, option("KEY", "Group the Table 1 by this key.", "--by")] = "",
+    columns: Annotated[
+        list[str] | None,
+        option("NAMES", "The columns of the Table 1, with commas between them. Default: all.", "--columns"),
+    ] = None,
     tables: Annotated[
         bool, flag("--tables", "Show the tables, their columns, and the sites that offer them.")
     ] = False,
@@ -92,7 +101,7 @@ def pool(
 
     _spare_cpu()
     client = _client(at)
-    if tables or not sql:
+    if tables or not any((sql, describe, by, columns)):
         offered = pool_client.offered_tables(client)
         show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
         return
@@ -105,13 +114,20 @@ def pool(
 
     if out is not None:
         require_result_path(out)
-    chosen = [site.strip() for text in sites or () for site in text.split(",")]
+    chosen = _listed(sites)
+    sql, notes = asking.question_text(client, sql, describe, by, _listed(columns), chosen)
     if explain:
-        _explain(at, client, sql, chosen)
+        _explain(at, client, sql, chosen, notes)
         return
     place = asking.table_for(asset, None)
-    request = asking.PoolRequest(sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place)
+    request = asking.PoolRequest(
+        sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
+    )
     _pool(at, client, request, out, proof)
+
+
+def _listed(texts: list[str] | None) -> list[str]:
+    return [name.strip() for text in texts or () for name in text.split(",")]
 
 
 def _spare_cpu() -> None:
@@ -180,10 +196,13 @@ def _fingerprint(bundle: bytes) -> str:
 
 
 def _as_json(outcome: Outcome) -> dict[str, Any]:
+    from comity.protocol.pooling.figure_tables import cut_dates
+
     return {
         "question": outcome.question.question,
         "version": outcome.version,
         "sites": {site: answer.state for site, answer in outcome.sites.items()},
+        "cuts": cut_dates(outcome.cuts),
         "columns": outcome.result.table.column_names,
         # Decimals and dates become strings, and a number that is not finite becomes null.
         "rows": msgspec.json.decode(msgspec.json.encode(outcome.result.table.to_pylist())),
@@ -200,7 +219,7 @@ def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> N
     out.print("", *result.notes, *lines)
 
 
-def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str]) -> None:
+def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str], notes: list[str]) -> None:
     from comity.steps.pooling.asking import compiled_for
     from comity.steps.pooling.compiler import site_sql
 
@@ -216,7 +235,7 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str])
     lines = ["Each site would run:", *(Verbatim(f"  {line}") for line in text.splitlines()), ""]
     lines += [f"{site} {words}." for site, words in sites.items()] or ["No site offers the table yet."]
     value = {"sql": text, "plan": msgspec.to_builtins(compiled.plan), "sites": sites}
-    show_lines(value, at.as_json, *lines, "Nothing was sent.")
+    show_lines(value, at.as_json, *lines, *notes, "Nothing was sent.")
 
 
 def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
@@ -232,8 +251,9 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
             uses = (
                 ["group, filter"] * column.key
                 + ["sum, mean, variance"] * column.measure
-                + ["median"] * bool(column.edges)
+                + ["median, histogram"] * bool(column.edges)
             )
+            uses += [f"group and filter at {', '.join(column.cutoffs)}"] if column.cutoffs else []
             columns.append((column.name, column.type, ", ".join(uses), first_of(column.values)))
         table(out, ("COLUMN", "TYPE", "USE", "VALUES"), columns, "")
         out.print(*["Each row is one person."] * (terms.person is None), "")
@@ -244,13 +264,14 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
                 ", ".join(offer.approvals) or "none",
                 ", ".join(offer.lacks),
                 ", ".join(offer.askers),
+                minute(offer.cut)[:10] if offer.cut else "none",
                 offer.ended or minute(offer.until),
             )
             for offer in offered.offers
         )
         table(
             out,
-            ("SITE", "LEAST GROUP", "APPROVAL", "LACKS", "ONLY FOR", "UNTIL"),
+            ("SITE", "LEAST GROUP", "APPROVAL", "LACKS", "ONLY FOR", "DATA CUT", "UNTIL"),
             offers,
             "No site offers it at present.",
         )

@@ -24,7 +24,7 @@ date_trunc('quarter', date)::date; age >= 65; date_trunc('MONTH', date)::date; s
 substr(ward, 1, 1); coalesce(ward, 'it''s'); if(died, 1, 0)
 CASE WHEN age < 18 THEN 'child' WHEN age BETWEEN 18 AND 64 THEN 'adult' END
 CASE sex WHEN 'male' THEN 0.5 ELSE 1 END; CASE WHEN age > 60 THEN 60 ELSE age END; floor(bmi / 0.001) * 0.001
-died::int; age::varchar"""
+died::int; age::varchar; days IS NULL; days >= 3; CASE WHEN days <= 2 THEN 0 WHEN 7 > days THEN 1 ELSE 2 END"""
 FILTERS = """\
 died; NOT died; died IS NOT TRUE; died = 1; ward IS NOT NULL; ward NOT IN ('a1', 'x'''); 1=1 AND 30 < age
 age NOT BETWEEN -5 AND 40.5; (age < 20 OR age > 60) AND sex != 'male'; year(date) = 2024
@@ -32,8 +32,15 @@ date >= DATE '2024-01-01'; date < '2024-03-01'; ward LIKE 'a%'; ward NOT LIKE 'a
 cost IN (999999999999999999, 1.250000000000000001, 2.5); bmi < 2.5e1; age // 10 * 10 = 20
 age > 0.000000000000000001; age = '21'; NOT (age < 9 OR age IS NULL); cost < 1_000
 date_trunc('year', date) = '2024-01-01'; age // 7 * 7 < 999999999999999999
-ward = 'a1' IS NOT TRUE; age > 30 IS NULL; NOT age >= 40 IS FALSE; NOT ward IN ('b') ISNULL; age < 9 NOTNULL"""
+ward = 'a1' IS NOT TRUE; age > 30 IS NULL; NOT age >= 40 IS FALSE; NOT ward IN ('b') ISNULL; age < 9 NOTNULL
+days IS NOT NULL; days > 2 AND NOT days >= 7.0; (days < 3 OR days IS NULL); days > 6.5"""
 QUESTIONS = [
+    (
+        "SELECT sex, ward, count(*) / sum(count(*)) OVER (), 100.0 * count(age) / sum(count(age)) OVER (PARTITION BY"
+        " sex), sum(days) / sum(sum(days)) OVER (PARTITION BY ward), sum(count(*)) OVER (PARTITION BY ward, sex)"
+        " FROM visits WHERE age > 3 GROUP BY sex, ward ORDER BY 1, 2 LIMIT 7"
+    ),
+    "SELECT died, count(*) n, 7 * (n::double / sum(n) OVER ()) FROM visits GROUP BY died ORDER BY 3, 1",
     "SELECT ward, count(*) FROM visits GROUP BY ward HAVING count(*) > 9 IS TRUE AND ward = 'b' IS FALSE ORDER BY 1",
     *(
         f"SELECT {group} AS g, count(*) FROM visits v GROUP BY ALL ORDER BY g"
@@ -102,7 +109,8 @@ def unchecked_answer(database, plan, site):
         )
         for row in database.execute(query).fetchall()
     )
-    return Answer(plan, 5, tuple(rows), no_others=True)
+    parts = tuple(unchecked_answer(database, part, site).rows for part in plan.parts)
+    return Answer(plan, 5, tuple(rows), no_others=True, parts=parts)
 
 
 def run_on_extremes(database, plan):
@@ -160,7 +168,35 @@ REFUSED = {
             "avg(died)": "not a measure",
             "median(days)": "needs bins",
             "quantile_cont(age, 1)": "below 1",
-            "sum(count(*)) OVER ()": "from the result",
+            "ward, avg(count(*)) OVER ()": "only the sum of a count",
+            "ward, sum(count(DISTINCT patient)) OVER ()": "distinct persons have no total",
+            "ward, sum(count(*)) OVER (PARTITION BY sex)": "only groups of the question",
+            "ward, sum(count(*)) OVER (ORDER BY ward)": "running totals",
+            "ward, rank() OVER ()": "from the result",
+            "histogram(age), count(*)": "separately",
+            "histogram(days)": "needs bins",
+            **{
+                f"{group}, count(*)": "is a measure"
+                for group in (
+                    *(
+                        "days",
+                        "days // 3",
+                        "floor(days)",
+                        "days::text",
+                        "coalesce(days, 0)",
+                        "days // 3 IS NULL",
+                    ),
+                    *(
+                        "days = 3",
+                        "days IN (3)",
+                        "days BETWEEN 3 AND 7",
+                        "days <= 3",
+                        "days >= 4",
+                        "days >= 2.5",
+                    ),
+                    *("CASE WHEN days >= 3 THEN days END", "CASE days WHEN 3 THEN 1 END", "days IS TRUE"),
+                )
+            },
             "age // 1 * 99999, count(*)": "age // 10 * 10",
             "age // -1, count(*)": "age // 10",
             "ward::int, count(*)": "left(ward",
@@ -193,10 +229,22 @@ REFUSED = {
             " WHERE count(*) > 1": "HAVING",
             " WHERE ward = 'a": "close each",
             " GROUP BY ROLLUP (ward)": "totals",
+            " GROUP BY ward HAVING sum(count(*)) OVER () > 1": "cannot follow HAVING",
             " ORDER BY 2": "no item 2",
             " LIMIT -1": "whole number",
             " v(a, b)": "form of SQL",
         }.items()
+    },
+    "DESCRIBE visits": "DESCRIBE SELECT",
+    "DESCRIBE SELECT patient FROM visits": "identifies a person",
+    "DESCRIBE SELECT sex FROM visits GROUP BY sex": "beside its group",
+    "DESCRIBE SELECT * FROM visits GROUP BY days": "is a measure",
+    **{
+        f"DESCRIBE SELECT {rest}": "bare columns"
+        for rest in (
+            *("avg(age) FROM visits", "*, age FROM visits", "age AS a FROM visits", "* FROM visits LIMIT 1"),
+            *("* FROM visits GROUP BY sex, ward", "* FROM visits GROUP BY ALL"),
+        )
     },
 }
 
@@ -256,5 +304,5 @@ def test_a_mutated_question_is_refused_or_fails_for_no_value(database):
         with suppress(QuestionError):
             plans.add(compiled(" ".join(words)).plan)
     assert len(plans) > 25
-    for plan in plans:
+    for plan in {part for whole in plans for part in (whole, *whole.parts)}:
         run_on_extremes(database, plan)

@@ -7,16 +7,18 @@ import subprocess
 import sys
 from bisect import bisect_right
 from fractions import Fraction
-from itertools import pairwise
+from itertools import cycle, pairwise
+from typing import get_args
 
 import msgspec
 import pyarrow.parquet as pq
 import pytest
+from msgspec.structs import replace
 
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.answer_checks import decode_answer_file
 from comity.protocol.pooling.figure_tables import figure_table
-from comity.protocol.pooling.figures import Bins, Count, Sum, Withheld
+from comity.protocol.pooling.figures import Bins, Cause, Count, Row, Sum, Withheld
 from comity.protocol.pooling.merging import pool_answers, quantile_bounds
 from comity.steps.pooling.result_table import result_table, write_result
 from pooled_visits import VISITS, answers, compiled
@@ -40,16 +42,11 @@ def test_small_groups_and_missing_sites_make_ranges():
     assert result.texts == (("x", "30 to 38", "at least 40", "2.5 (1 of 3)", "not computed", "1 of 3", "no"),)
     assert list(result.table.to_pylist()[0].values()) == [
         "x",
-        None,
-        30,
-        38,
-        None,
-        40,
-        None,
-        2.5,
-        None,
-        1,
-        False,
+        *(None, 30, 38, "1 of 3"),
+        *(None, 40, None, "1 of 3"),
+        *(2.5, "1 of 3"),
+        *(None, "1 of 3"),
+        *(1, False),
     ]
     assert result_of(items, {}).table.schema == result.table.schema
     partial = result_of(items, sites[0], missing=["z"])
@@ -73,7 +70,94 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
         ("a", "x", "5", "50", "1 of 1", "yes"),
         ("b", "x", "withheld", "withheld", "0 of 1", "no"),
     )
-    assert "earlier question at b:" in " ".join(result.notes)
+    assert "at b: together with an earlier question" in " ".join(result.notes)
+
+
+def test_each_figure_has_its_own_sites_and_takes_no_name_of_the_question():
+    result = result_of(
+        "count(*) n, avg(days) n_sites", {"x": [9, Sum("9", "9")]}, {"x": [9, Withheld("values")]}
+    )
+    (row,) = result.table.to_pylist()
+    assert (row["n_sites_1"], row["n_sites"], row["n_sites_sites"]) == ("2 of 2", 1.0, "1 of 2")
+
+
+def test_each_cause_has_its_own_note():
+    causes = set(get_args(Cause)) - {"", "rounded"}
+    notes = {result_of("avg(days)", {"x": [Withheld(cause)]}).notes[1] for cause in causes}
+    assert len(notes) == len(causes)
+
+
+def test_a_share_takes_its_total_from_the_sites():
+    question = by_ward(
+        "round(100.0 * count(*) / sum(count(*)) OVER (), 1) share, sum(count(*)) OVER () total"
+    )
+    given = answers(question, {"x": [30], "y": [18]}, {"x": [47]})
+    whole = {
+        name: replace(answer, parts=((Row((), (Count("50", "50"),)),),)) for name, answer in given.items()
+    }
+    assert [row[:3] for row in result_table(question, whole).texts] == [
+        ("x", "77", "100"),
+        ("y", "18 to 23", "100"),
+    ]
+    assert [row[:3] for row in result_table(question, whole, by_site=True).texts[4:]] == [
+        ("a", "y", "36"),
+        ("b", "y", "0 to 6"),
+    ]
+    assert result_table(question, whole, ["z"]).texts[0][1:3] == ("0 to 100", "at least 100")
+    pooled = pool_answers(VISITS, whole)
+    assert [cell.text for cell in figure_table(VISITS, pooled).rows[-1]] == ["(all)", "100", "2 of 2", "yes"]
+    filtered = replace(pooled.parts[0], plan=replace(pooled.parts[0].plan, where="died"))
+    with pytest.raises(DecodeError):
+        figure_table(VISITS, replace(pooled, parts=(filtered,)))
+
+
+def rounded_bins(ages, ends, cause="rounded"):
+    """The runs that a site gives: its counts from below are rounded down to a multiple of 5."""
+    bins = [bisect_right((20, 40, 41, 60), age) for age in ages]
+    below = [0, *(sum(place <= last for place in bins) // 5 * 5 for last in ends), len(ages)]
+    counts = [[upper - lower] * 2 for lower, upper in pairwise(below)]
+    counts[0][1] += 4
+    counts[-1][0] = max(0, counts[-1][0] - 4)
+    runs = (Count(str(low), str(high), cause if low < high else "") for low, high in counts)
+    return Bins(tuple(zip((*ends, 4), runs, strict=True)))
+
+
+def test_the_intervals_of_a_histogram_hold_their_true_counts():
+    dice, question = random.Random(2), by_ward("histogram(age) n")
+    for _ in range(15):
+        sites = [dice.choices((5, 20, 40, 41, 60), k=dice.randint(30, 90)) for _ in range(2)]
+        ends = [sorted(dice.sample(range(4), dice.randint(3, 4))) for _ in sites]
+        given = answers(question, *({"x": [rounded_bins(*pair)]} for pair in zip(sites, ends, strict=True)))
+        rows = result_table(question, given, by_site=True).table.to_pylist()
+        assert len(rows) == 3 * (len({*ends[0]} & {*ends[1]}) + 1)
+        for row, ages in zip(rows, cycle([sites[0] + sites[1], *sites]), strict=False):
+            assert (
+                row["n_low"]
+                <= sum(row["age_from"] <= age < row["age_below"] for age in ages)
+                <= row["n_high"]
+            )
+    assert result_of("histogram(age)", {"x": [BINS]}, {}).texts[0] == (
+        "x",
+        "-inf",
+        "40",
+        "at least 5",
+        "1 of 2",
+        "no",
+    )
+
+
+@pytest.mark.parametrize("cause", ["rounded", "threshold"])
+def test_rounded_bins_get_no_note_and_no_middle_run_looks_exact(cause):
+    site = {"x": [rounded_bins([5] * 7 + [40] * 30 + [60] * 7, (1, 2), cause)]}
+    table = figure_table(VISITS, pool_answers(VISITS, answers(by_ward("median(age)"), site)))
+    assert [cell.text for cell in table.rows[0][1:]] == [
+        "40",
+        "below 40: 5 to 9; from 40 to below 41: 26 to 34; from 41: 5 to 9",
+        "1 of 1",
+        "yes",
+    ]
+    result = result_of("median(age)", site, rest="ORDER BY 2")
+    assert (result.texts[0][-1], len(result.notes)) == ("yes", 2)
 
 
 @pytest.mark.mostly_slow(2)
@@ -193,8 +277,8 @@ def test_files_have_distinct_names_and_no_formulas(tmp_path):
     write_result(result, tmp_path / "r.csv")
     write_result(result, tmp_path / "r.parquet")
     assert (tmp_path / "r.csv").read_text().splitlines() == [
-        '"ward","n","n_low","n_high","n_low_1","Sites_1","sites","exact"',
-        '"\'=1;\'@""\0",5,5,5,-5,-1.0,1,true',
+        '"ward","n","n_low","n_high","n_sites","n_low_1","n_low_1_sites","Sites_1","Sites_1_sites","sites","exact"',
+        '"\'=1;\'@""\0",5,5,5,"1 of 1",-5,"1 of 1",-1.0,"1 of 1",1,true',
     ]
     assert pq.ParquetFile(tmp_path / "r.parquet").read() == result.table
     (tmp_path / "folder.csv").mkdir()

@@ -1,0 +1,229 @@
+"""Defines the parts of a Table 1, and derives its counts, percentages, means and quartiles from pooled figures."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from fractions import Fraction
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.pooling.answer_checks import GroupValues
+from comity.protocol.pooling.figures import Figure, Group
+from comity.protocol.pooling.merging import (
+    Pooled,
+    PooledBins,
+    PooledCell,
+    PooledCount,
+    PooledSum,
+    quantile_bounds,
+    quotient,
+)
+from comity.protocol.pooling.terms import Column, Terms
+
+CELLS_MAX: Final = 100_000
+"""Levels times groups. An answer lists only the pairs that have enough persons, and a Table 1 has all pairs."""
+_QUARTILES: Final = {"median": Fraction(1, 2), "q1": Fraction(1, 4), "q3": Fraction(3, 4)}
+
+Grouping: TypeAlias = tuple[tuple[Group, ...], tuple[Figure, ...]]
+_Levels: TypeAlias = dict[GroupValues, dict[str, PooledCell]]
+"""The cells of one column in one group, by level and kind of figure. A measure has only the level `()`."""
+
+
+class Estimate(NamedTuple):
+    """The bounds of a figure, and the number of sites that gave it. The bounds of a count cover all sites."""
+
+    low: float | None = None
+    high: float | None = None
+    sites: int = 0
+
+    @property
+    def is_point(self) -> bool:
+        return self.low is not None and self.low == self.high
+
+
+class Line(NamedTuple):
+    """A row of the table. For each group, `cells` has its figures by the name of their statistic."""
+
+    kind: Literal["n", "persons", "count", "missing", "mean", "median"]
+    column: str | None
+    level: str | None
+    cells: Sequence[Mapping[str, Estimate]]
+
+
+def totals_of(terms: Terms) -> tuple[Figure, ...]:
+    return (Figure("rows"), Figure("persons")) if terms.person else (Figure("rows"),)
+
+
+def grouping_of(column: Column) -> Grouping:
+    """The groups and the figures that describe a column."""
+    if column.measure and not column.values:
+        figures = [Figure(kind, column.name) for kind in ("values", "sum", "squares", "bins")]
+        return (), tuple(figures if column.edges else figures[:-1])
+    if not column.key:
+        return (), (Figure("values", column.name),)
+    name = '"' + column.name.replace('"', '""') + '"'
+    levels = Group(f"year({name})", "integer") if column.type == "date" else Group(name, column.type)
+    return (levels,), (Figure("rows"),)
+
+
+def groupings(
+    terms: Terms, by: tuple[Group, ...], columns: Sequence[Column]
+) -> Iterator[tuple[str, Grouping]]:
+    """The parts of a Table 1 by one group or none, each with the name of the column that it describes."""
+    if by:
+        yield "", (by, totals_of(terms))
+    for column in columns:
+        groups, figures = grouping_of(column)
+        yield column.name, (groups, figures)
+        if by:
+            yield column.name, ((*by, *groups), figures)
+
+
+def share_of(count: Estimate, total: Estimate, scale: int = 1) -> Estimate:
+    """The share of a count in a total that contains it."""
+    low = scale * (count.low or 0) / total.high if total.high else 0.0
+    high = scale * count.high / total.low if total.low and count.high is not None else scale
+    return Estimate(low, float(min(high, scale)), min(count.sites, total.sites))
+
+
+def count_of(cell: PooledCell | None) -> Estimate:
+    if not isinstance(cell, PooledCount):
+        return Estimate(0)
+    return Estimate(int(cell.low), None if cell.high is None else int(cell.high), len(cell.sites))
+
+
+def within(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
+    """Counts of separate rows of a total. Each count is at most the total less the other counts.
+
+    Raises:
+        DecodeError: the counts exceed their total.
+    """
+    if total.high is None:
+        return list(counts)
+    rest = total.high - sum(count.low or 0 for count in counts)
+    if rest < 0:
+        raise DecodeError("the counts of some groups exceed their total")
+    highs = (math.inf if count.high is None else count.high for count in counts)
+    pairs = zip(counts, highs, strict=True)
+    return [count._replace(high=min(high, (count.low or 0) + rest)) for count, high in pairs]
+
+
+def _described(terms: Terms, pooled: Pooled) -> tuple[tuple[Group, ...], list[Column]]:
+    """The group and the columns of a Table 1. A plan with any further figure is refused, so the table shows all."""
+    plans = [part.plan for part in pooled.parts]
+    parts = [(plan.groups, plan.figures) for plan in plans]
+    by = plans[0].groups[:1] if plans[2:] and plans[2].groups[:1] == plans[0].groups else ()
+    known = {grouping_of(column): column for column in terms.columns}
+    columns = [known[part] for part in dict.fromkeys(parts[1::2] if by else parts) if part in known]
+    expected = (
+        parts == [part for _, part in groupings(terms, by, columns)],
+        (pooled.plan.groups, pooled.plan.figures) == ((), totals_of(terms)),
+        all(plan.where == pooled.plan.where for plan in plans),
+    )
+    if not all(expected):
+        raise DecodeError("the plan is not that of a Table 1")
+    return by, columns
+
+
+class TableOne:
+    """The figures of a plan that `describes`. The first of the `groups` is `()`, and has all rows.
+
+    Raises:
+        DecodeError: the plan has another form, or the counts contradict each other.
+    """
+
+    def __init__(self, terms: Terms, pooled: Pooled) -> None:
+        self.by, self.columns = _described(terms, pooled)
+        self.asked = len(pooled.sites) + len(pooled.missing)
+        self._given = defaultdict[tuple[str, GroupValues], _Levels](dict)
+        self._levels = defaultdict[str, dict[GroupValues, None]](dict)
+        names = ["", *(name for name, _ in groupings(terms, self.by, self.columns))]
+        for place, (name, part) in enumerate(zip(names, (pooled, *pooled.parts), strict=True)):
+            width = len(self.by) if place % 2 else 0
+            for row in part.rows:
+                kinds = (figure.kind for figure in part.plan.figures)
+                self._given[name, row.group[:width]][row.group[width:]] = dict(
+                    zip(kinds, row.cells, strict=True)
+                )
+                self._levels[name][row.group[width:]] = None
+        self.groups: list[GroupValues] = list(dict.fromkeys([(), *(group for _, group in self._given)]))
+        if len(self.groups) * sum(map(len, self._levels.values())) > CELLS_MAX:
+            raise DecodeError(f"a Table 1 has at most {CELLS_MAX:,} cells: choose keys with fewer values")
+        is_bounded = terms.person is None and not pooled.missing
+        self._unlisted = Estimate(0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None)
+        total, *counts = (self._count("", group, "rows") for group in self.groups)
+        self._totals = [total, *map(self._settled, within(total, counts))]
+        self.lines = [*self._total_lines(terms), *(line for key in self.columns for line in self._lines(key))]
+
+    def cell(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> PooledCell | None:
+        """A figure as the sites gave it. None if no site lists its group."""
+        return self._given.get((name, group), {}).get(level, {}).get(kind)
+
+    def _count(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> Estimate:
+        cell = self.cell(name, group, kind, level)
+        return self._unlisted if cell is None else count_of(cell)
+
+    def _settled(self, count: Estimate) -> Estimate:
+        """A count that follows exactly from other counts rests on all sites."""
+        return count._replace(sites=self.asked) if count.is_point else count
+
+    def _with_percent(self, name: str, count: Estimate, total: Estimate) -> dict[str, Estimate]:
+        count = self._settled(count)
+        return {name: count, "percent": self._settled(share_of(count, total, 100))}
+
+    def _total_lines(self, terms: Terms) -> Iterator[Line]:
+        total, *counts = self._totals
+        yield Line("n", None, None, [{"n": total}, *(self._with_percent("n", n, total) for n in counts)])
+        if terms.person:
+            pairs = zip(self.groups, self._totals, strict=True)
+            persons = (within(n, [self._count("", group, "persons")])[0] for group, n in pairs)
+            yield Line("persons", None, None, [{"persons": self._settled(count)} for count in persons])
+
+    def _lines(self, column: Column) -> Iterator[Line]:
+        name, pairs = column.name, list(zip(self.groups, self._totals, strict=True))
+        if grouping_of(column)[0]:
+            levels: list[GroupValues] = [*(key for key in self._levels[name] if key != (None,)), (None,)]
+            counts = [
+                within(n, [self._count(name, group, "rows", key) for key in levels]) for group, n in pairs
+            ]
+            for place, level in enumerate(levels[:-1]):
+                cells = zip(counts, self._totals, strict=True)
+                yield Line(
+                    "count", name, level[0], [self._with_percent("count", of[place], n) for of, n in cells]
+                )
+            missing = [of_group[-1] for of_group in counts]
+        else:
+            if column.measure:
+                yield Line("mean", name, None, [self._mean(name, group) for group in self.groups])
+            if column.edges:
+                yield Line("median", name, None, [self._quartiles(column, group) for group in self.groups])
+            missing = [_missing(n, self._count(name, group, "values")) for group, n in pairs]
+        shown = (self._with_percent("missing", *pair) for pair in zip(missing, self._totals, strict=True))
+        yield Line("missing", name, None, list(shown))
+
+    def _mean(self, name: str, group: GroupValues) -> dict[str, Estimate]:
+        figures = {"mean": Estimate(), "sd": Estimate()}
+        if isinstance(total := self.cell(name, group, "sum"), PooledSum):
+            figures["mean"] = Estimate(mean := quotient(total), mean, len(total.sites))
+        if isinstance(squares := self.cell(name, group, "squares"), PooledSum):
+            variance = quotient(squares, 1)
+            figures["sd"] = Estimate(spread := variance and math.sqrt(variance), spread, len(squares.sites))
+        return figures
+
+    def _quartiles(self, column: Column, group: GroupValues) -> dict[str, Estimate]:
+        cell = self.cell(column.name, group, "bins")
+        if not isinstance(cell, PooledBins):
+            return dict.fromkeys(_QUARTILES, Estimate())
+        return {
+            name: Estimate(*quantile_bounds(column, cell, share), len(cell.sites))
+            for name, share in _QUARTILES.items()
+        }
+
+
+def _missing(total: Estimate, values: Estimate) -> Estimate:
+    (values,) = within(total, [values])
+    low = 0 if values.high is None else max(0, (total.low or 0) - values.high)
+    high = None if total.high is None else total.high - (values.low or 0)
+    return Estimate(low, high, min(total.sites, values.sites))

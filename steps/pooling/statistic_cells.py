@@ -1,0 +1,65 @@
+"""Gives each statistic of a question its own cell: totals from the plan's parts, shares, and a histogram's counts."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from comity.protocol.pooling.answer_checks import GroupValues
+from comity.protocol.pooling.intervals import common_ends, intervals
+from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, PooledRow, PooledSum
+from comity.protocol.pooling.table_one import count_of, share_of, within
+from comity.steps.pooling.compiler import CompiledQuestion, Statistic
+from comity.steps.pooling.group_and_filter_sql import key_or_measure
+
+
+def by_statistic(compiled: CompiledQuestion, source: Pooled, pooled: Pooled) -> Pooled:
+    """The rows of `source`, with a cell for each statistic. `source` is `pooled`, or one site with the same rows."""
+    if compiled.is_histogram:
+        return replace(source, rows=tuple(_histogram(compiled, source, pooled)))
+    columns = [_cells(statistic, source) for statistic in compiled.statistics]
+    pairs = zip(source.rows, zip(*columns, strict=True), strict=True)
+    return replace(source, rows=tuple(PooledRow(row.group, cells) for row, cells in pairs))
+
+
+def _cells(statistic: Statistic, source: Pooled) -> Sequence[PooledCell]:
+    own = [row.cells[statistic.figure] for row in source.rows]
+    if statistic.over is None:
+        return own
+    figure = source.plan.figures[statistic.figure]
+    wanted = tuple(source.plan.groups[place] for place in statistic.over)
+    part = next(part for part in source.parts if part.plan.groups == wanted and figure in part.plan.figures)
+    totals = {row.group: row.cells[part.plan.figures.index(figure)] for row in part.rows}
+    absent = (
+        PooledSum((), (), False, "0", "0") if figure.kind == "sum" else PooledCount((), (), False, "0", None)
+    )
+    keys = [tuple(row.group[place] for place in statistic.over) for row in source.rows]
+    if statistic.function != "share":
+        return [totals.get(key, absent) for key in keys]
+    places = defaultdict[GroupValues, list[int]](list)
+    for place, key in enumerate(keys):
+        places[key].append(place)
+    for key, members in places.items():
+        total = totals.get(key, absent)
+        counts = within(count_of(total), [count_of(own[place]) for place in members])
+        for place, count in zip(members, counts, strict=True):
+            share = share_of(count, count_of(total))
+            sites = tuple(site for site in total.sites if share.is_point or site in own[place].sites)
+            own[place] = PooledCount(sites, (), share.is_point, repr(share.low), repr(share.high))
+    return own
+
+
+def _histogram(compiled: CompiledQuestion, source: Pooled, pooled: Pooled) -> Iterator[PooledRow]:
+    """A row for each interval. Its group ends with the two bounds of the interval."""
+    edges = key_or_measure(compiled.terms, compiled.plan.figures[0].column).edges
+    bounds = ("-inf", *edges, "inf")
+    for row, of_all in zip(source.rows, pooled.rows, strict=True):
+        cell, common = row.cells[0], of_all.cells[0]
+        if isinstance(cell, PooledBins) and isinstance(common, PooledBins):
+            is_whole = len(cell.sites) == len(source.sites) + len(source.missing)
+            for span in intervals(cell, common_ends(common, len(edges))):
+                high = span.high if is_whole else None
+                count = PooledCount(cell.sites, (), span.low == high, span.low, high)
+                yield PooledRow((*row.group, bounds[span.first], bounds[span.last + 1]), (count,))

@@ -1,0 +1,153 @@
+"""A Table 1 from hand-made answers: its figures, its layouts, and plans that no question has."""
+
+import csv
+
+import pyarrow.parquet as pq
+import pytest
+from msgspec.structs import replace
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.pooling.figure_tables import cut_notes, figure_table
+from comity.protocol.pooling.figures import Answer, Bins, Count, Figure, Row, Sum, Withheld
+from comity.protocol.pooling.merging import pool_answers
+from comity.steps.pooling.compiler import compile_question, site_sql
+from comity.steps.pooling.result_table import result_table, write_result
+from pooled_visits import VISITS, compiled
+
+QUESTION = compiled("DESCRIBE SELECT age, ward FROM visits GROUP BY sex")
+BINS = Bins(((1, Count("5", "5")), (2, Count("9", "9")), (4, Count("6", "6"))))
+AGE = [20, Sum("800", "20"), Sum("76", "20"), BINS]
+PARTS = (
+    {(): [42, 21]},
+    {("female",): [22, 11], ("male",): [20, 10]},
+    {(): [40, Sum("1600", "40"), Sum("156", "40"), BINS]},
+    {("female",): AGE, ("male",): AGE},
+    {("=icu",): [12], ("east",): [30]},
+    {("female", "=icu"): [10], ("female", "east"): [12], ("male", "east"): [18]},
+)
+
+
+def answer(parts=PARTS, question=QUESTION):
+    def cell(given):
+        return Count(str(given), str(given)) if isinstance(given, int) else given
+
+    rows, *others = (tuple(Row(group, tuple(map(cell, part[group]))) for group in part) for part in parts)
+    return Answer(question.plan, 5, rows, parts=tuple(others))
+
+
+def thin():
+    """Two sites. The second site withholds the mean and the bins of the men."""
+    male = [20, *[Withheld("remainder")] * 3]
+    return {"a": answer(), "b": answer((*PARTS[:3], {("female",): AGE, ("male",): male}, *PARTS[4:]))}
+
+
+def test_the_plan_has_each_column_overall_and_by_the_key():
+    plan = compiled("/* paper */ describe SELECT * FROM visits WHERE died GROUP BY sex;").plan
+    assert (plan.describes, plan.groups, len(plan.parts)) == (True, (), 2 * len(VISITS.columns) - 1)
+    assert {part.where for part in plan.parts} == {plan.where} == {'"died"'}
+    assert [group.sql for group in plan.parts[6].groups] == ['"sex"', 'year("date")']
+    assert [figure.kind for figure in plan.parts[3].figures] == ["values", "sum", "squares", "bins"]
+    assert (plan.parts[3].columns, plan.parts[4].columns) == (("age", "died"), ("sex", "age", "died"))
+    assert site_sql(plan, VISITS).count("SELECT") == 1 + len(plan.parts)
+
+
+def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
+    result = result_table(QUESTION, thin())
+    assert result.headings[:4] == ("characteristic", "all", "all_sites", "sex=female")
+    assert [(row[0], *row[3:]) for row in result.texts] == [
+        ("n", "44 (52.4%)", "2 of 2", "40 (47.6%)", "2 of 2"),
+        ("persons", "22", "2 of 2", "20", "2 of 2"),
+        ("age, mean (SD)", "40.00 (1.97)", "2 of 2", "40.00 (2.00) (1 of 2)", "1 of 2"),
+        (
+            "age, median [quartiles]",
+            *("40 [at most 40, at least 41]", "2 of 2", "40 [at most 40, at least 41] (1 of 2)", "1 of 2"),
+        ),
+        ("age missing, n (%)", "4 (9.1%)", "2 of 2", "0 (0.0%)", "2 of 2"),
+        ("ward==icu, n (%)", "20 (45.5%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "0 of 2"),
+        ("ward=east, n (%)", "24 (54.5%)", "2 of 2", "36 (90.0%)", "2 of 2"),
+        ("ward missing, n (%)", "0 (0.0%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "0 of 2"),
+    ]
+    assert "at b: the table's total" in " ".join(result.notes)
+
+
+def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path):
+    result = result_table(QUESTION, thin())
+    figures = {tuple(row.values())[:4]: tuple(row.values())[4:] for row in result.table.to_pylist()}
+    assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
+    assert figures["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
+    assert figures["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
+    assert figures["ward", None, "male", "missing"] == (None, 0, 4, "0 of 2", False)
+    assert result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
+    write_result(result, tmp_path / "t.parquet")
+    write_result(result, tmp_path / "t.csv")
+    assert pq.read_table(tmp_path / "t.parquet") == result.table
+    assert [*map(tuple, csv.reader((tmp_path / "t.csv").read_text().splitlines()))] == [
+        result.headings,
+        *result.texts,
+    ]
+
+
+def test_without_a_site_no_figure_looks_whole():
+    result = result_table(QUESTION, {"a": answer()}, ["z"])
+    assert not any(result.table["exact"].to_pylist())
+    assert [row[1] for row in result.texts[::2]] == [
+        "at least 42",
+        "40.00 (2.00) (1 of 2)",
+        "unknown",
+        "at least 30",
+    ]
+
+
+def test_an_officer_sees_the_same_table_and_all_that_is_behind_it():
+    pooled = pool_answers(VISITS, {"a": answer()})
+    paper = result_table(QUESTION, {"a": answer()}).texts
+    full = [tuple(cell.text for cell in row) for row in figure_table(VISITS, pooled).rows]
+    assert tuple(row[:-1] for row in full[: len(paper)]) == paper
+    assert {row[0]: row[3] for row in full[len(paper) :]} == {
+        "values of age": "20",
+        "sum of age": "800",
+        "values in sum of age": "20",
+        "variance of age": "4",
+        "bins of age": "below 40: 5; from 40 to below 41: 9; from 41: 6",
+    }
+
+
+@pytest.mark.parametrize("person", ["patient", None])
+@pytest.mark.parametrize("items", ["*", "ward", "days", "ward, died, date", "days, age, ward"])
+@pytest.mark.parametrize("group", ["", "GROUP BY sex", "GROUP BY days >= 3"])
+def test_each_plan_of_the_compiler_is_read_back(person, items, group):
+    terms = replace(VISITS, person=person)
+    question = compile_question(f"DESCRIBE SELECT {items} FROM visits {group}", [terms])
+    empty = {"a": answer([{}] * (1 + len(question.plan.parts)), question)}
+    missing = [
+        row for row in figure_table(terms, pool_answers(terms, empty)).rows if "missing" in row[0].text
+    ]
+    assert len(missing) == len(question.plan.parts) // (2 if group else 1)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda parts: parts[:-1],
+        lambda parts: parts[::-1],
+        lambda parts: (*parts, *parts[-2:]),
+        lambda parts: (*parts[:-1], replace(parts[-1], where="died")),
+        lambda parts: (*parts[:-1], replace(parts[-1], figures=(Figure("rows"), Figure("persons")))),
+    ],
+)
+def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
+    plan = replace(QUESTION.plan, parts=change(QUESTION.plan.parts))
+    with pytest.raises(DecodeError, match="not that of a Table 1"):
+        figure_table(VISITS, pool_answers(VISITS, {"a": Answer(plan, 5, (), parts=((),) * len(plan.parts))}))
+
+
+def test_counts_above_their_total_are_refused():
+    with pytest.raises(DecodeError, match="exceed their total"):
+        result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
+
+
+def test_the_notes_name_each_data_cut():
+    assert list(cut_notes({"b": 0, "a": 86_400})) == [
+        "Data cut: a on 1970-01-02. Later rows are left out.",
+        "No data cut at b: new rows count at once.",
+    ]
