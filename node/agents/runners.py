@@ -183,6 +183,9 @@ class Runners:
         python = self._absolute(python) or sys.executable
         # A project reads its settings from the environment, and has to find this node.
         environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
+        if is_pool:
+            # Further threads would spin on the cores that the node votes with.
+            environment.setdefault("OPENBLAS_NUM_THREADS", "1")
         program = POOL_PROGRAM if is_pool else PROGRAM
         command = [python, "-P", "-m", program, msgspec.json.encode(settings).decode()]
         return _Runner(Program(command, environment | {HOME_VARIABLE: str(self._home)}), settings)

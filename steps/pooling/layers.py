@@ -18,6 +18,7 @@ Unit: TypeAlias = Literal["rows", "persons", "values"]
 Range: TypeAlias = tuple[int, int | None, Cause]
 COUNTS: Final = "counts"
 """The family of all counts of rows and persons. Each measure has families of its own."""
+_PIECE: Final = 16_384
 
 
 class Kind(NamedTuple):
@@ -41,10 +42,13 @@ PERSONS: Final = Kind((COUNTS,), "persons")
 
 def mixed(numbers: Array) -> Array:
     """SplitMix64: spreads numbers over 64 bits, and hides nothing."""
-    bits = numbers.astype(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
-        bits ^= bits >> np.uint64(shift)
-        bits *= np.uint64(factor)
+    bits = numbers.astype(np.uint64)
+    # A piece stays in the processor's cache.
+    for piece in (bits[start : start + _PIECE] for start in range(0, len(bits), _PIECE)):
+        piece[:] += np.uint64(0x9E3779B97F4A7C15)
+        for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+            piece[:] ^= piece >> np.uint64(shift)
+            piece[:] *= np.uint64(factor)
     return bits
 
 

@@ -24,7 +24,7 @@ from msgspec import msgpack
 
 from comity.steps.pooling.layers import Array, Kind, Layer, starts_of
 from comity.steps.pooling.row_numbers import Ledger
-from comity.steps.pooling.span_cache import Context, Spans, span_name
+from comity.steps.pooling.span_cache import Context, DraftedSpan, Spans, span_name
 from comity.steps.tables.pandas_types import pd
 
 MEMORY_BYTES_MAX: Final = 16 * 1024**3
@@ -37,6 +37,7 @@ _CACHED_BYTES: Final = 128 * 1_048_576
 """Stored arrays that stay in RAM. They are read in turn, so the first ones stay."""
 _FORMAT: Final = 2
 """Format 1 has the same tables. Its program, Comity 0.4, cannot compare the layers of this one."""
+_LAST_VERSION: Final = b"last version"
 _Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 """The type and the shape of each array of a cached span."""
 _SCHEMA: Final = f"""
@@ -79,6 +80,15 @@ class Numbering:
     person: int | None
 
 
+class NumberedVersion(msgspec.Struct, frozen=True):
+    """The number and the person of each row of a version, as integers of 32 bits."""
+
+    digest: bytes
+    numbering: Numbering
+    numbers: bytes
+    persons: bytes
+
+
 class Memory:
     """An open memory. `name` tells it from every other memory."""
 
@@ -88,6 +98,7 @@ class Memory:
         self._owners: dict[tuple[int, int | None], Array] = {}
         self._cached: dict[bytes, bytes] = {}
         self._cache_room = _CACHED_BYTES
+        self.drafted_spans: dict[bytes, DraftedSpan] = {}
         self.name = b""
 
     @staticmethod
@@ -160,6 +171,7 @@ class Memory:
             self._database.execute("INSERT INTO committed VALUES (?)", (name,))
         for spans in self._spans_of(entry).values() if entry else ():
             spans.current()
+        self.drafted_spans.clear()
         return True
 
     def encoded(self, entry: Entry) -> bytes:
@@ -250,7 +262,19 @@ class Memory:
             self._write(b"present %d" % number, ledger.present.tobytes())
             for place, column in enumerate(ledger.hashes):
                 self._write(b"column %d %d" % (number, place), column.tobytes())
+            self._database.execute("DELETE FROM parts WHERE name = ?", (_LAST_VERSION,))
         self._owners.clear()
+        self.drafted_spans.clear()
+
+    def last_version(self, digest: bytes) -> NumberedVersion | None:
+        """The version that was numbered last, if it has this digest. A restart then need not recognise its rows."""
+        stored = self._value("SELECT body FROM parts WHERE name = ?", _LAST_VERSION)
+        version = msgpack.decode(stored, type=NumberedVersion) if stored else None
+        return version if version is not None and version.digest == digest else None
+
+    def keep_version(self, version: NumberedVersion) -> None:
+        with self._database:
+            self._write(_LAST_VERSION, msgpack.encode(version))
 
     def has_ledger(self, memory: bytes, ledger: int) -> bool:
         return memory == self.name and bool(self._value("SELECT 1 FROM ledgers WHERE id = ?", ledger))

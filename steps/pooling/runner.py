@@ -56,7 +56,7 @@ from comity.steps.pooling.fitting import read_offered
 from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.site_table import Cut, SiteTable
+from comity.steps.pooling.site_table import Cut, SiteTable, digest_of
 from comity.steps.pooling.spans import FIGURES_MAX
 from comity.steps.pooling.zoned_days import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
@@ -329,20 +329,12 @@ class SiteRunner(Runner):
         table = SiteTable(
             source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone, cut=cut
         )
-        return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, _digest_of(kept))
+        return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, digest_of(kept))
 
 
 def _extract_name(data: OfferedData) -> str:
     """The name of the extract. No step has applied any rule to a file, so the members decide as on the asset itself."""
     return data.asset if data.table is None else extract_of(member_of(data.asset), data.asset)
-
-
-def _digest_of(table: Any) -> str:
-    """The digest of an extract's batches. The node salts it."""
-    digest = hashlib.sha256(table.schema.serialize())
-    for batch in table.to_batches(max_chunksize=262_144):
-        digest.update(batch.serialize())
-    return digest.hexdigest()
 
 
 if __name__ == "__main__":

@@ -6,11 +6,14 @@ The table is fitted to the terms and ordered by person, and its rows are numbere
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+import hashlib
+import hmac
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import duckdb
+import msgspec
 from msgspec.structs import replace
 
 from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
@@ -18,7 +21,7 @@ from comity.protocol.pooling.terms import Terms
 from comity.steps.pooling.fitting import FittedColumns, fit, site_name
 from comity.steps.pooling.layers import Array, Cells, mixed, np
 from comity.steps.pooling.measures import Measure
-from comity.steps.pooling.memory import Memory, Numbering
+from comity.steps.pooling.memory import Memory, NumberedVersion, Numbering
 from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.pooling.row_numbers import value_hashes
 from comity.steps.pooling.zoned_days import other_days, zone_used
@@ -83,25 +86,21 @@ class SiteTable:
                 self.assumptions.append(other_days(earlier))
             return False
 
-        self.terms, self.misfits, self.assumptions = terms, dict[str, str](), assumed_encoding(source)
-        places = np.asarray(positions, np.int64)
-        person, ids = self._persons(source, places, columns, values)
+        self.terms, self.misfits, self.assumptions = terms, dict[str, str](), list[str]()
         self.numbering: Numbering | None = None
         self.is_unrecognised = False
-        numbers = places
-        if memory and person.any() and not memory.is_full:
-            by_column, person_column = self._hashes(source, ids, columns, memory)
-            numbered = memory.number(terms.name, by_column, person_column, zone, has_same_days)
-            self.is_unrecognised = numbered is None
-            if numbered is not None:
-                self.numbering, numbers = numbered[0], numbered[1][places]
+        places = np.asarray(positions, np.int64)
+        person, numbers = (
+            by_row[places]
+            for by_row in self._identified(source, columns, values, memory, zone, has_same_days)
+        )
         self.lacks_cut, self.waiting_rows = False, 0
         if cut is not None:
             is_in_cut = self._in_cut(cut, memory, numbers)
             kept, person, numbers = kept.filter(pa.array(is_in_cut)), person[is_in_cut], numbers[is_in_cut]
         fitted = fitted_in(zone)
         self.misfits = fitted.misfits | self.misfits
-        self.assumptions += zone_used(fitted.zoned, zone)
+        self.assumptions[:0] = [*assumed_encoding(source), *zone_used(fitted.zoned, zone)]
         self.rows, self.persons = len(person), int(np.count_nonzero(np.bincount(person)[1:]))
         order = np.argsort(person, kind="stable")
         self.person, self.numbers = person[order].astype(np.int32), numbers[order].astype(np.int32)
@@ -122,22 +121,42 @@ class SiteTable:
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
 
-    def _persons(
+    def _identified(
         self,
         source: Table,
-        places: Array,
         columns: Mapping[str, str],
         values: Mapping[str, Mapping[str, str]],
-    ) -> tuple[Array, Any]:
-        """The person of the rows at some places, and the ids of all rows if the table has some."""
-        if not self.terms.person:
-            return places + 1, None
-        identified = fit(source, replace(self.terms, columns=()), columns, values)
-        self.misfits.update(identified.misfits)
-        if not identified.sources:
-            return np.zeros(len(places), int), None
-        ids = identified.table.column(0)
-        return pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy()[places] + 1, ids
+        memory: Memory | None,
+        zone: str,
+        has_same_days: Callable[[str], bool],
+    ) -> tuple[Array, Array]:
+        """The person and the number of each row. Without a numbering, a row's number is its place."""
+        numbers = np.arange(source.num_rows)
+        person, ids = numbers + 1, None
+        if memory is not None and memory.is_full:
+            memory = None
+        reading = msgspec.json.encode([self.terms, columns, values, zone], order="sorted")
+        digest = hmac.digest(memory.key, reading + digest_of(source).encode(), "sha256") if memory else b""
+        if memory and (last := memory.last_version(digest)):
+            self.numbering = last.numbering
+            return np.frombuffer(last.persons, "<i4"), np.frombuffer(last.numbers, "<i4")
+        if self.terms.person:
+            identified = fit(source, replace(self.terms, columns=()), columns, values)
+            self.misfits.update(identified.misfits)
+            if not identified.sources:
+                return np.zeros_like(numbers), numbers
+            ids = identified.table.column(0)
+            person = pc.dictionary_encode(ids.combine_chunks()).indices.fill_null(-1).to_numpy() + 1
+        if memory is None or not person.any():
+            return person, numbers
+        by_column, person_column = self._hashes(source, ids, columns, memory)
+        numbered = memory.number(self.terms.name, by_column, person_column, zone, has_same_days)
+        self.is_unrecognised = numbered is None
+        if numbered is not None:
+            self.numbering, numbers = numbered
+            as_bytes = (array.astype("<i4").tobytes() for array in (numbers, person))
+            memory.keep_version(NumberedVersion(digest, numbered[0], *as_bytes))
+        return person, numbers
 
     def _in_cut(self, cut: Cut, memory: Memory | None, numbers: Array) -> Array:
         """Whether the data cut has each row. It has none if the memory does not know it."""
@@ -210,6 +229,17 @@ class SiteTable:
             # DuckDB's message may quote a value.
             raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
         return results.column(0).combine_chunks(), places
+
+
+def digest_of(table: Table) -> str:
+    """The digest of a table's batches."""
+    digest = hashlib.sha256(table.schema.serialize())
+    for batch in table.to_batches(max_chunksize=262_144):
+        digest.update(batch.serialize())
+        # A batch has only the indices of an encoded column.
+        for cells in (cells for cells in batch.columns if pa.types.is_dictionary(cells.type)):
+            digest.update(pa.record_batch([cells.dictionary], ["values"]).serialize())
+    return digest.hexdigest()
 
 
 def _hashes_by_number(cells: Any, numbers: Array, key: bytes) -> bytes:

@@ -10,7 +10,7 @@ import hmac
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from msgspec import msgpack
 
@@ -21,12 +21,15 @@ ATOMS_MAX: Final = 50_000
 """Beyond so many atoms, a span watches only a sample with about so many coordinates."""
 WATCHED_GROUPS: Final = 20
 """A sample has so many least groups of persons from each figure, if it has them: 100 persons by default."""
+_FigureName: TypeAlias = tuple[bytes, bytes, int]
+"""The arrays that a layer names, and one of its cells."""
 
 
 class Store(Protocol):
     """The parts of a memory that spans need."""
 
     key: bytes
+    drafted_spans: dict[bytes, DraftedSpan]
 
     def layers(self, ledger: int) -> list[Layer]: ...
     def cached_span(self, name: bytes) -> dict[str, Array]: ...
@@ -67,6 +70,13 @@ class _State(NamedTuple):
     layers: int
 
 
+class DraftedSpan(NamedTuple):
+    """The span of a draft. It saves the work of growing `state` again, if just its `figures` leave."""
+
+    state: _State
+    figures: set[_FigureName]
+
+
 def span_name(ledger: int, person: int | None, least: int, kind: Kind) -> bytes:
     return hashlib.sha256(msgpack.encode([ledger, person, least, kind])).digest()
 
@@ -89,10 +99,10 @@ class Spans:
 
     def verdicts(self, layers: Sequence[Layer], precedence: Sequence[Array]) -> list[Array]:
         """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
-        state = self.current()
+        state, known = self.current(), self._figures_in(self._layers)
         while True:
             watched = self._watched(state.watch)
-            news = [self._vectors(layer, watched, state.span.left) for layer in layers]
+            news = [self._vectors(layer, watched, state.span.left, known) for layer in layers]
             verdicts = [np.zeros(layer.end, np.uint8) for layer in layers]
             if not any(len(cells) for cells, _ in news):
                 return verdicts
@@ -105,20 +115,43 @@ class Spans:
         by_figure = growth.add(np.argsort(-ranks, kind="stable"))
         for of_layer, (cells, _) in zip(verdicts, news, strict=True):
             of_layer[cells], by_figure = by_figure[: len(cells)], by_figure[len(cells) :]
+        if not self._is_fresh:
+            passed = (
+                self._figures_of(layer, layer.exact & (of_layer == 0))
+                for layer, of_layer in zip(layers, verdicts, strict=True)
+            )
+            self._store.drafted_spans[self._name] = DraftedSpan(
+                state._replace(span=growth.span()), known.union(*passed)
+            )
         return verdicts
 
     def current(self) -> _State:
         """The span of all layers that have left. It passes the test."""
-        state = self._cached() or _State(EMPTY, _Watch(), 0)
-        return state if state.layers == len(self._layers) else self._kept(self._settled(self._grown(state)))
+        state, drafted = (
+            self._cached() or _State(EMPTY, _Watch(), 0),
+            self._store.drafted_spans.get(self._name),
+        )
+        if state.layers == len(self._layers):
+            return state
+        if drafted is not None and drafted.figures == self._figures_in(self._layers):
+            return self._kept(drafted.state._replace(layers=len(self._layers)))
+        return self._kept(self._settled(self._grown(state)))
+
+    def _figures_of(self, layer: Layer, is_chosen: Array) -> list[_FigureName]:
+        return [(layer.planes, layer.amounts, cell) for cell in np.flatnonzero(is_chosen).tolist()]
+
+    def _figures_in(self, layers: Sequence[Layer]) -> set[_FigureName]:
+        return {figure for layer in layers for figure in self._figures_of(layer, layer.exact)}
 
     def _growth(self, span: Span, vectors: Sequence[Vectors]) -> Growth:
         return Growth(span, vectors, self._context.owners, self._context.least)
 
     def _grown(self, state: _State) -> _State:
         span, watched = state.span, self._watched(state.watch)
+        known = self._figures_in(self._layers[: state.layers])
         for layer in self._layers[state.layers :]:
-            cells, vectors = self._vectors(layer, watched, span.left)
+            cells, vectors = self._vectors(layer, watched, span.left, known)
+            known.update(self._figures_of(layer, layer.exact))
             if not len(cells):
                 continue
             growth = self._growth(span, [vectors])
@@ -189,16 +222,21 @@ class Spans:
     def _rows_in(self, layer: Layer) -> tuple[Array, Array]:
         """Each exact cell with each of its row numbers."""
         labels = unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
-        rows = np.flatnonzero(layer.exact[labels])
-        return labels[rows], rows
+        rows = np.flatnonzero(layer.exact.take(labels))
+        return labels[rows].astype(np.intp), rows
 
     def _persons_in(self, layer: Layer) -> tuple[Array, Array]:
         cells, rows = self._rows_in(layer)
         persons = self._context.owners[rows]
         return distinct_pairs(cells[persons > 0], persons[persons > 0])
 
-    def _vectors(self, layer: Layer, watched: Array, left: Array) -> tuple[Array, Vectors]:
-        """The exact cells of a layer that have not left before, and their vectors."""
+    def _vectors(
+        self, layer: Layer, watched: Array, left: Array, known: set[_FigureName]
+    ) -> tuple[Array, Vectors]:
+        """The exact cells of a layer that have not left before, and their vectors. `known` only saves time."""
+        if known.issuperset(self._figures_of(layer, layer.exact)):
+            nothing = np.zeros(0, np.int64)
+            return nothing, Vectors(nothing, nothing, nothing)
         owners = self._context.owners
         if self._kind.unit == "persons":
             cells, persons = self._persons_in(layer)
@@ -214,9 +252,11 @@ class Spans:
         real, imaginary = (np.bincount(cells, halves[half::2], layer.end) / 2.0**25 for half in (0, 1))
         prints = real + 1j * imaginary
         is_new = layer.exact & ~np.isin(prints, left)
-        pairs = np.flatnonzero(is_new[cells] & watched[owners[rows]])
-        figure = (np.cumsum(is_new) - 1).astype(np.int32)[cells[pairs]]
-        return np.flatnonzero(is_new), Vectors(figure, coordinates[pairs], prints[is_new])
+        if not (watched.all() and is_new[layer.exact].all()):
+            pairs = np.flatnonzero(is_new[cells] & watched[owners[rows]])
+            cells, coordinates = cells[pairs], coordinates[pairs]
+        figure = (np.cumsum(is_new) - 1).astype(np.int32)[cells]
+        return np.flatnonzero(is_new), Vectors(figure, coordinates, prints[is_new])
 
     # The cache
 

@@ -19,6 +19,7 @@ FIGURES_MAX: Final = 3_000
 NEW_FIGURES_MAX: Final = 1_000
 """Independent figures that one answer adds to a span. So no single question fills it."""
 _BATCH: Final = 64
+_BLOCK: Final = 65_536
 _ZERO: Final = 1e-10
 """A smaller squared remainder is an error of rounding."""
 _DOUBTFUL: Final = 1e-4
@@ -85,10 +86,10 @@ class Growth:
         earlier = np.full(len(self._coordinates), len(span.diagonal))
         earlier[: len(span.atom)] = span.atom
         firsts = np.cumsum([0, *(len(layer.prints) for layer in layers)])
-        signature = mixed(earlier)
+        signature = mixed(np.arange(len(span.diagonal) + 1))[earlier]
         for layer, first, place in zip(layers, firsts, places, strict=False):
             np.add.at(signature, place, mixed(-1 - first - np.arange(len(layer.prints)))[layer.figure])
-        self._atom, distinct = pd.factorize(signature)
+        self._atom, distinct = pd.factorize(signature, size_hint=2 * len(span.diagonal))
         self.atoms = len(distinct)
         examples = np.zeros(self.atoms, np.int64)
         examples[self._atom] = np.arange(len(self._atom))
@@ -170,12 +171,19 @@ class Growth:
         # The second round removes the errors of the first.
         for _ in range(2 if rank else 0):
             weighted = remainders * self._sizes
-            overlaps = np.hstack([weighted @ self._members[rows].astype(float).T for rows in _chunks(rank)])
+            overlaps = np.zeros((len(vectors), rank))
+            for columns, members in self._blocks():
+                overlaps += weighted[:, columns] @ members.T
             parts = overlaps @ factor.T @ factor
             weights[:, :rank] -= parts
-            for rows in _chunks(rank, 4 * _BATCH):
-                remainders -= parts[:, rows] @ self._members[rows].astype(float)
+            for columns, members in self._blocks():
+                remainders[:, columns] -= parts @ members
         return remainders, weights
+
+    def _blocks(self) -> Iterator[tuple[slice, Array]]:
+        """The basis on some atoms at a time, so that it stays in the processor's cache."""
+        for columns in _chunks(self.atoms, max(_BATCH, _BLOCK // self._rank)):
+            yield columns, self._members[: self._rank, columns].astype(float)
 
     def _extend(self, vector: Array, direction: Array, weights: Array, *, has_left: bool) -> bool:
         rank = self._rank + 1
@@ -219,12 +227,12 @@ def _chunks(length: int, size: int = _BATCH) -> Iterator[slice]:
 
 def _placed(known: Array, layers: Sequence[Vectors], rows: int) -> tuple[Array, list[Array]]:
     """The known coordinates and the new ones, and the places of each layer's coordinates among them."""
-    latest = np.full(rows, -1, np.int32)
+    latest = np.full(rows, -1)
     latest[known >> 32] = np.arange(len(known))
     places: list[Array] = []
     for layer in layers:
         place = latest[layer.coordinate >> 32]
-        others = np.flatnonzero(np.append(known, -1)[place] != layer.coordinate)
+        others = np.flatnonzero(known[place] != layer.coordinate) if len(known) else np.arange(len(place))
         if len(others):
             place[others], known = _looked_up_or_added(known, layer.coordinate[others])
             latest[layer.coordinate[others] >> 32] = place[others]

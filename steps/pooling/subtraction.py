@@ -51,6 +51,7 @@ class Checker:
             memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {}, True
         )
         self._context = memory.context(self._entry)
+        memory.drafted_spans.clear()
         self._planes: dict[Cells, Layer] = {}
         self._amounts: dict[bytes, bytes] = {b"": b""}
 

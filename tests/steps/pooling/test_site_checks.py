@@ -137,7 +137,7 @@ def test_a_sum_does_not_count_a_rare_value(site: Site) -> None:
         TERMS,
     )
     assert site.ask("sum(n)", "n IN (40, 99)") == ["values"]
-    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "earlier"]
+    assert site.ask("sum(x)") + site.ask("sum(x)", "n < 160") == ["12/104", "remainder"]
 
 
 @pytest.mark.slow
