@@ -127,17 +127,18 @@ def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> Figur
 def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool = False) -> FigureTable:
     """A Table 1 in the layout of a paper. `in_full` adds all other figures of the answers, and the column `exact`."""
     key = bare_keys(terms, pooled.parts[0].plan)[0] if table.by else None
-    prefix = column_spelled(key.name) if key else "group"
-    names = ["all", *(f"{prefix}={value_text(group[0])}" for group in table.groups[1:])]
+    names = ["all", *(value_text(group[0]) for group in table.groups[1:])]
+    if "all" in names[1:] or any(group.type != "text" for group in table.by):
+        names[1:] = (f"{column_spelled(key.name) if key else 'group'}={name}" for name in names[1:])
     headings = ("characteristic", *(heading for name in names for heading in (name, f"{name}_sites")))
     rows: list[tuple[FigureCell, ...]] = []
     for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
         pairs = ((cell, FigureCell(f"{sites} of {table.asked}")) for cell, sites in cells)
         row = (FigureCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
         rows.append((*row, FigureCell("yes" if is_exact else "no")) if in_full else row)
-    notes = [
-        "n counts rows. A percentage is of the n of its column, with the missing values. A group's n is of all."
-    ]
+    notes = ["n counts rows. A percentage is of the n in its column, missing values included."]
+    if table.by:
+        notes.append("The percentage beside a group's n is of all rows.")
     if table.by and key is None:
         notes.append(f"The groups are by {column_spelled(table.by[0].sql)}.")
     if any(line.kind == "median" for line in table.lines):

@@ -59,8 +59,9 @@ def totals_of(terms: Terms) -> tuple[Figure, ...]:
 def grouping_of(column: Column) -> Grouping:
     """The groups and the figures that describe a column."""
     if column.measure and not column.values:
-        figures = [Figure(kind, column.name) for kind in ("values", "sum", "squares", "bins")]
-        return (), tuple(figures if column.edges else figures[:-1])
+        name = column.name
+        sums = (Figure("values", name), Figure("sum", name), Figure("squares", name))
+        return (), ((*sums, Figure("bins", name)) if column.edges else sums)
     if not column.key:
         return (), (Figure("values", column.name),)
     name = '"' + column.name.replace('"', '""') + '"'
@@ -153,8 +154,7 @@ class TableOne:
             raise DecodeError(f"a Table 1 has at most {CELLS_MAX:,} cells: choose keys with fewer values")
         is_bounded = terms.person is None and not pooled.missing
         self._unlisted = Estimate(0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None)
-        total, *counts = (self._count("", group, "rows") for group in self.groups)
-        self._totals = [total, *map(self._settled, within(total, counts))]
+        self._totals = self._by_groups([self._count("", group, "rows") for group in self.groups])
         self.lines = [*self._total_lines(terms), *(line for key in self.columns for line in self._lines(key))]
 
     def cell(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> PooledCell | None:
@@ -169,9 +169,18 @@ class TableOne:
         """A count that follows exactly from other counts rests on all sites."""
         return count._replace(sites=self.asked) if count.is_point else count
 
+    def _by_groups(self, counts: Sequence[Estimate]) -> list[Estimate]:
+        """The count of all rows, and then those of the groups, which it bounds."""
+        return [*map(self._settled, (counts[0], *within(counts[0], counts[1:])))]
+
     def _with_percent(self, name: str, count: Estimate, total: Estimate) -> dict[str, Estimate]:
-        count = self._settled(count)
         return {name: count, "percent": self._settled(share_of(count, total, 100))}
+
+    def _count_line(
+        self, kind: Literal["count", "missing"], name: str, level: str | None, counts: Sequence[Estimate]
+    ) -> Line:
+        pairs = zip(self._by_groups(counts), self._totals, strict=True)
+        return Line(kind, name, level, [self._with_percent(kind, *pair) for pair in pairs])
 
     def _total_lines(self, terms: Terms) -> Iterator[Line]:
         total, *counts = self._totals
@@ -185,23 +194,18 @@ class TableOne:
         name, pairs = column.name, list(zip(self.groups, self._totals, strict=True))
         if grouping_of(column)[0]:
             levels: list[GroupValues] = [*(key for key in self._levels[name] if key != (None,)), (None,)]
-            counts = [
+            counts = (
                 within(n, [self._count(name, group, "rows", key) for key in levels]) for group, n in pairs
-            ]
-            for place, level in enumerate(levels[:-1]):
-                cells = zip(counts, self._totals, strict=True)
-                yield Line(
-                    "count", name, level[0], [self._with_percent("count", of[place], n) for of, n in cells]
-                )
-            missing = [of_group[-1] for of_group in counts]
-        else:
-            if column.measure:
-                yield Line("mean", name, None, [self._mean(name, group) for group in self.groups])
-            if column.edges:
-                yield Line("median", name, None, [self._quartiles(column, group) for group in self.groups])
-            missing = [_missing(n, self._count(name, group, "values")) for group, n in pairs]
-        shown = (self._with_percent("missing", *pair) for pair in zip(missing, self._totals, strict=True))
-        yield Line("missing", name, None, list(shown))
+            )
+            for (level,), of_groups in zip(levels, zip(*counts, strict=True), strict=True):
+                yield self._count_line("missing" if level is None else "count", name, level, of_groups)
+            return
+        if column.measure:
+            yield Line("mean", name, None, [self._mean(name, group) for group in self.groups])
+        if column.edges:
+            yield Line("median", name, None, [self._quartiles(column, group) for group in self.groups])
+        missing = [_missing(n, self._count(name, group, "values")) for group, n in pairs]
+        yield self._count_line("missing", name, None, missing)
 
     def _mean(self, name: str, group: GroupValues) -> dict[str, Estimate]:
         figures = {"mean": Estimate(), "sd": Estimate()}

@@ -178,10 +178,6 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         StepRefused: the question or the pooling is not permitted.
         NodeUnavailable: the node gives no answer.
     """
-    if isinstance(sites, str):
-        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
-    if isinstance(columns, str):
-        raise ConfigError(f"columns is a list of names: write columns=[{columns!r}]")
     node = node_place(home)
     credential, requester = who_asks(credential, None, None, node)
     if requester is not None:
@@ -194,6 +190,10 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     outcome = pooled(client, request, _log_state)
     if proof is not None and outcome.proof is not None:
         write_proof(outcome.proof, Path(proof))
+    return _frame_with_facts(outcome)
+
+
+def _frame_with_facts(outcome: Outcome) -> pd.DataFrame:
     frame: pd.DataFrame = _frame(outcome.result.table)
     frame.attrs.update(
         question=outcome.question.question,
@@ -243,6 +243,10 @@ def question_text(
     client: NodeClient, sql: str, describe: str, by: str, columns: Sequence[str], sites: Sequence[str]
 ) -> tuple[str, list[str]]:
     """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
+    if isinstance(sites, str):
+        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+    if isinstance(columns, str):
+        raise ConfigError(f"columns is a list of names: write columns=[{columns!r}]")
     if bool(sql) == bool(describe):
         raise ConfigError("give either one SELECT, or a table to describe")
     if sql:

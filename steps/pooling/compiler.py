@@ -382,11 +382,10 @@ class _Compiler:
     def _share(self, dividend: Node, divisor: Node) -> Node | None:
         """A count, perhaps scaled, divided by its own total. As one statistic, the quotient has bounds."""
         match dividend, divisor:
-            case (Node("cast", (count,), "DOUBLE" | "FLOAT"), total) | (
-                count,
-                Node("cast", (total,), "DOUBLE" | "FLOAT"),
-            ):
-                return self._share(count, total)
+            case Node("cast", (count,), "DOUBLE" | "FLOAT"), _:
+                return self._share(count, divisor)
+            case _, Node("cast", (total,), "DOUBLE" | "FLOAT"):
+                return self._share(dividend, total)
             case Node("*", (Node("number") as factor, count) | (count, Node("number") as factor)), _:
                 share = self._share(count, divisor)
                 return share and Node("*", (share, factor))

@@ -105,15 +105,9 @@ def pool(
         offered = pool_client.offered_tables(client)
         show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
         return
-    for file in filter(None, (out, proof)):
-        require_free(file, force=force)
-        if not os.access(file.parent, os.W_OK):
-            raise ConfigError(f"{file} cannot be written: its folder is missing or read-only")
+    _require_writable(out, proof, force=force)
     from comity.steps.pooling import asking
-    from comity.steps.pooling.result_table import require_result_path
 
-    if out is not None:
-        require_result_path(out)
     chosen = _listed(sites)
     sql, notes = asking.question_text(client, sql, describe, by, _listed(columns), chosen)
     if explain:
@@ -124,6 +118,17 @@ def pool(
         sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
     )
     _pool(at, client, request, out, proof)
+
+
+def _require_writable(out: Path | None, proof: Path | None, *, force: bool) -> None:
+    for file in filter(None, (out, proof)):
+        require_free(file, force=force)
+        if not os.access(file.parent, os.W_OK):
+            raise ConfigError(f"{file} cannot be written: its folder is missing or read-only")
+    from comity.steps.pooling.result_table import require_result_path
+
+    if out is not None:
+        require_result_path(out)
 
 
 def _listed(texts: list[str] | None) -> list[str]:

@@ -40,11 +40,11 @@ def study(notifications):
             north,
             institute,
             "visits",
-            visits(east=40, icu=30, burns=2, **{MARKUP: 9}),
+            visits(east=40, icu=30, burns=3, eyes=3, **{MARKUP: 9}),
             "--approval",
             "officer",
         )
-        offer(south, institute, "visits", visits(east=20, icu=4))
+        offer(south, institute, "visits", visits(east=20, icu=4, burns=3))
         yield institute, north, officer(north)
 
 
@@ -126,6 +126,21 @@ async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
         enter(page, institute, "--look-only")
         fetch = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
         assert page.evaluate(fetch, f"/api/figures/{version}") == "role_forbidden"
+
+    with at.screen(viewport={"width": 960, "height": 600}) as screen:
+        await screen.do(visit)
+
+
+async def test_the_page_shows_a_table_one_with_bars_for_percentages(study, at):
+    def visit(page):
+        study[0].comity("pool", "--describe", "visits", "--columns", "ward,days", "--sites", SOUTH)
+        enter(page, study[0])
+        go(page, "Questions")
+        page.locator("article", has_text="DESCRIBE").locator("a").press("Enter")
+        page.locator("#pooled", has_text=f"No data cut at {SOUTH}").wait_for()
+        assert page.locator("tr:has-text('ward=east') td:has-text('40 (74.1%)') .certain").count() == 1
+        assert page.locator("tr:has-text('days, mean (SD)')").locator(".bar").count() == 0
+        assert faults(page) == []
 
     with at.screen(viewport={"width": 960, "height": 600}) as screen:
         await screen.do(visit)

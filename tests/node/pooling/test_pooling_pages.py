@@ -1,5 +1,6 @@
 """The terms, the rule, the scripts and the questions of `docs/pool.md` and `docs/offer.md` run as they stand."""
 
+import csv
 import re
 import runpy
 import shlex
@@ -35,12 +36,17 @@ def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
         run_script("offer.md", north, monkeypatch)
         lacks = ("--without", "admitted", "--without", "cost")
         offer(north, institute, "visits", visits(cardiology=41, icu=30), *lacks)
-        offer(south, institute, "visits", visits(cardiology=20, icu=4), *lacks)
+        offer(south, institute, "visits", visits(cardiology=20), *lacks)
 
-        first, _, proving = blocks("pool.md", "console")
+        first, _, describing, proving = blocks("pool.md", "console")
         question, *table = first.splitlines()
         shown = command_line.comity(*shlex.split(question)[2:], "--home", institute.home).output.splitlines()
         assert [line.split() for line in shown[:3]] == [line.split() for line in table]
+        question, *table = describing.splitlines()
+        command_line.comity(*shlex.split(question)[2:], "--home", institute.home)
+        for line, saved in zip(table, csv.reader(Path("table1.csv").read_text().splitlines()), strict=True):
+            cells = re.split("  +", line)[:-1]
+            assert saved[: len(cells)] == cells
         pooling, verifying = proving.splitlines()
         printed = command_line.comity(*shlex.split(pooling)[2:], "--home", institute.home).output
         command_line.comity(*shlex.split(verifying.replace("FINGERPRINT", printed.split()[-1]))[2:])

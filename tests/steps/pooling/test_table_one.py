@@ -1,11 +1,14 @@
 """A Table 1 from hand-made answers: its figures, its layouts, and plans that no question has."""
 
 import csv
+import math
 
+import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 from msgspec.structs import replace
 
+import pooling_sites
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.figure_tables import cut_notes, figure_table
 from comity.protocol.pooling.figures import Answer, Bins, Count, Figure, Row, Sum, Withheld
@@ -53,7 +56,7 @@ def test_the_plan_has_each_column_overall_and_by_the_key():
 
 def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
     result = result_table(QUESTION, thin())
-    assert result.headings[:4] == ("characteristic", "all", "all_sites", "sex=female")
+    assert result.headings[:4] == ("characteristic", "all", "all_sites", "female")
     assert [(row[0], *row[3:]) for row in result.texts] == [
         ("n", "44 (52.4%)", "2 of 2", "40 (47.6%)", "2 of 2"),
         ("persons", "22", "2 of 2", "20", "2 of 2"),
@@ -65,7 +68,7 @@ def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
         ("age missing, n (%)", "4 (9.1%)", "2 of 2", "0 (0.0%)", "2 of 2"),
         ("ward==icu, n (%)", "20 (45.5%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "0 of 2"),
         ("ward=east, n (%)", "24 (54.5%)", "2 of 2", "36 (90.0%)", "2 of 2"),
-        ("ward missing, n (%)", "0 (0.0%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "0 of 2"),
+        ("ward missing, n (%)", "0 (0.0%)", "2 of 2", "0 (0.0%)", "2 of 2"),
     ]
     assert "at b: the table's total" in " ".join(result.notes)
 
@@ -76,7 +79,7 @@ def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path
     assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
     assert figures["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
     assert figures["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
-    assert figures["ward", None, "male", "missing"] == (None, 0, 4, "0 of 2", False)
+    assert figures["ward", "=icu", "male", "count"] == (None, 0, 4, "0 of 2", False)
     assert result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
     write_result(result, tmp_path / "t.parquet")
     write_result(result, tmp_path / "t.csv")
@@ -151,3 +154,30 @@ def test_the_notes_name_each_data_cut():
         "Data cut: a on 1970-01-02. Later rows are left out.",
         "No data cut at b: new rows count at once.",
     ]
+
+
+@pytest.mark.slow
+def test_the_figures_of_real_sites_hold_the_truth(tmp_path):
+    sql = "DESCRIBE SELECT ward, smoker, died, age, bmi FROM visits GROUP BY sex"
+    given, tables = {}, [pooling_sites.made_up_visits(seed, 150, 220) for seed in range(3)]
+    for name, table in zip("abc", tables, strict=True):
+        with pooling_sites.open_site(tmp_path / name) as site:
+            site.offer(table)
+            given[name] = site.answer(sql)
+    everybody = pd.concat(table.to_pandas() for table in tables)
+    for row in result_table(compile_question(sql, [pooling_sites.VISITS]), given).table.to_pylist():
+        rows = everybody[everybody.sex == row["group"]] if row["group"] else everybody
+        if row["column"] is None:
+            continue
+        values, name = rows[row["column"]], row["statistic"]
+        matches = values.astype(str).str.lower() == row["level"].lower() if row["level"] else values.isna()
+        if name in ("count", "missing", "percent", "missing_percent"):
+            truth = 100 * matches.mean() if name.endswith("percent") else matches.sum()
+        elif row["sites"] == "3 of 3":
+            shares = {"q1": 0.25, "median": 0.5, "q3": 0.75}
+            truth = values.quantile(shares[name]) if name in shares else values.agg(name.replace("sd", "std"))
+        else:
+            continue
+        assert (
+            (row["low"] or 0) - 1e-9 <= truth <= (math.inf if row["high"] is None else row["high"] + 1e-9)
+        ), row

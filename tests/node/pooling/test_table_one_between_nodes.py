@@ -1,0 +1,74 @@
+"""A Table 1 between three running nodes: one approval, one proof, and the same table for everybody."""
+
+import csv
+from pathlib import Path
+
+import pytest
+
+import comity
+import command_line
+from comity.attestation.bundles.engine_ids import ENGINES
+from comity.node.client import pool_client
+from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.policy_editions import require_readable
+from comity.node.coalition.table_terms import terms_in_words
+from comity.protocol.deciding.editions import Edition
+from pooling import asked, offer, officer, roots, study, terms, visits
+from studies import INSTITUTE, NORTH, SOUTH, studies
+
+POLICY = terms("visits").replace("9] }", "9], edges = [7] }")
+
+
+@pytest.mark.slow
+def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
+    with studies() as here:
+        institute, north, south = study(here, POLICY)
+        offer(north, institute, "visits", visits(east=40, icu=30), "--approval", "officer", "--cut")
+        offer(south, institute, "visits", visits(east=20, icu=10), "--without", "age")
+        describe = ("pool", "--describe", "visits", "--by", "sex")
+        assert "age is left out" in institute.says(*describe, "--explain")
+        assert "no rows by site" in institute.says(*describe, "--by-site", status=2)
+        assert "belong to `describe`" in institute.says("pool", "SELECT 1", "--by", "sex", status=2)
+        assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
+
+        asset, person = asked(north, "visits")["answer_asset"], officer(north)
+        (seen,) = north.comity("release", "show", asset, *person)["parts"]
+        assert {row[0]: row[1] for row in seen["rows"]}.items() >= {("n", "140"), ("sum of days", "770")}
+        north.comity("release", "approve", asset, "--to", INSTITUTE, "--yes", *person)
+        result = institute.comity(*describe, "--out", tmp_path / "t.csv", "--proof", tmp_path / "t.proof")
+        assert [site for site, day in result["cuts"].items() if day] == [NORTH]
+        assert f"age is left out: it is not offered by {SOUTH}" in str(result["notes"])
+        paper = list(csv.reader((tmp_path / "t.csv").read_text().splitlines()))
+        assert ["ward=icu, n (%)", "80 (40.0%)", "2 of 2", "40 (40.0%)"] in [row[:4] for row in paper]
+
+        cut = f"Data cut: {NORTH} on {result['cuts'][NORTH]}"
+        verified = command_line.comity("verify", tmp_path / "t.proof", "--roots", roots(institute)).output
+        assert (cut in verified, "80 (40.0%)" in verified, "bins of" in verified) == (True, True, False)
+        page = pool_client.figures(institute.reader(), result["version"])
+        assert [[cell.text for cell in row[:-1]] for row in page.rows[: len(paper) - 1]] == paper[1:]
+        assert cut in page.notes[0]
+        assert result["cuts"][NORTH] in institute.says("pool", "--tables")
+
+        place = {"home": institute.home, "store": tmp_path, "sites": [SOUTH]}
+        frame = comity.pool(describe="visits", columns=["days"], asset="table_one", **place)
+        assert (list(frame[frame.statistic == "mean"].value), frame.attrs["cuts"]) == ([5.5], {SOUTH: None})
+        sql = "SELECT days >= 7 AS long, count(*) / sum(count(*)) OVER () AS share FROM visits GROUP BY ALL"
+        assert list(comity.pool(sql, asset="shares", **place).share) == [0.6, 0.4]
+
+
+def test_edges_are_named_in_words_and_need_the_sixth_edition(tmp_path):
+    def written(text):
+        Path(tmp_path / "policy.toml").write_text(text.replace('rules = "policy.cedar"', ""))
+        return read_policy(tmp_path / "policy.toml")
+
+    source = written(POLICY)
+    assert "groups and filters at the edges 7" in terms_in_words(source.policy.tables[0])[-1]
+    fifth = [engine for engine, edition in ENGINES.items() if edition == Edition.FIFTH]
+    require_readable([written(terms("visits"))], fifth)
+    with pytest.raises(comity.ConfigError, match="has `edges`"):
+        require_readable([source], fifth)
+    for wrong, advice in (("[7, 3]", "edges ascend"), (str(list(range(9))), "at most 8")):
+        with pytest.raises(comity.ConfigError, match=advice):
+            written(POLICY.replace("[7]", wrong))
+    with pytest.raises(comity.ConfigError, match="remove the edges"):
+        written(POLICY.replace("days", "age"))
