@@ -428,7 +428,9 @@ def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
         look_again(study)
 
         def ask(sql: str, *options: str) -> Any:
-            return members[-1].comity("pool", sql, "--wait", 30, *options)["rows"]
+            """The rows with the columns that the release had."""
+            rows = members[-1].comity("pool", sql, "--wait", 30, *options)["rows"]
+            return [{name: row[name] for name in row if not name.endswith("_sites")} for row in rows]
 
         # This question is new, and has the rows of the second. An empty memory would let all figures go, and a lost
         # memory only ranges.
