@@ -68,6 +68,9 @@ def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             for entry in value["releases"] if record.header.kind == "policy" else ():
                 if not entry["each_version"]:
                     del entry["each_version"]
+            for terms in value["tables"] if record.header.kind == "policy" else ():
+                for column in (column for column in terms["columns"] if not column["cutoffs"]):
+                    del column["cutoffs"]
             optional = ("closed", "column_classes", "recognises", "sealed", "tables")
             value = {key: part for key, part in value.items() if part or key not in optional}
             value |= {"published_by": record.header.member} if record.header.kind == "owner_policy" else {}

@@ -8,6 +8,10 @@ The part `questions` has several sites. The floor of its questions is a whole Du
   question_later  the same after the earlier questions
   cold            a new question after a restart of all nodes, so that each site loads its table
 
+The part `table_one` has as many sites and rows, with ten keys and ten measures, and one row for each patient.
+  table_one       `comity pool --describe` by one key, as the first question
+  table_one_later the same by another key
+
 The part `large` has one site, whose vote each decision needs.
   large_offer, large_question
   runner_memory   the peak of the process that holds the table; Linux only
@@ -35,6 +39,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+import duckdb
+
 import comity
 from benches.figures import figure, lines, machine, spread
 from comity.node.client import OutputForm, StepForm
@@ -54,6 +60,7 @@ FIGURES: Final = (
     "count(*), avg(days), stddev(days)",
     "median(days)",
 )
+LEVELS: Final = (2, 2, 2, 3, 3, 4, 4, 5, 6, 8)
 DUCKDB: Final = "import duckdb, sys; print(duckdb.sql(sys.argv[1]).fetchall())"
 
 
@@ -146,6 +153,37 @@ def questions(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any
     ]
 
 
+def write_patients(path: Path, rows: int) -> None:
+    """Make up twenty columns. Each but the first two lacks 3 % of its values."""
+    columns = [f"'{path.parent.name}-' || range AS patient_id"]
+    for place, levels in enumerate(LEVELS):
+        known = "true" if place < 2 else f"hash(range, {place}, 'known') % 100 >= 3"
+        level = f"floor({levels} * pow(hash(range, {place}) % 1000 / 1000, 1.5))::INT"
+        number = f"(hash(range, {place}, 'a') % 300 + hash(range, {place}, 'b') % 300) / 10 + 20"
+        columns.append(f"CASE WHEN {known} THEN 'level ' || {level} END AS category_{place}")
+        columns.append(f"CASE WHEN {known} THEN {number} END AS reading_{place}")
+    with duckdb.connect() as database:
+        database.execute("SET enable_progress_bar = false")
+        database.execute(f"COPY (SELECT {', '.join(columns)} FROM range({rows})) TO '{path}'")  # noqa: S608
+
+
+def table_one(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any]]:
+    file = f"patients.{options.format}"
+    with tempfile.TemporaryDirectory(prefix="comity-bench-", dir="/tmp") as place:
+        write_patients(sample := Path(place, "patients.csv"), 1_000)
+        with founded(options.sites, 100, "visits.csv", f"--table {sample}") as study:
+            for clinic in study.clinics:
+                write_patients(clinic.path / file, options.rows)
+            each_runs(dict.fromkeys(study.clinics, f"comity offer {file} --cut"))
+            study.await_offers("patients")
+            for key, name in enumerate(("table_one", "table_one_later")):
+                with timed(taken[name]):
+                    study.institute.run(
+                        f"comity pool --describe patients --by category_{key} --out {name}.csv"
+                    )
+    return [figure(name, taken[name][0], "s", None) for name in ("table_one", "table_one_later")]
+
+
 def peaks_below(pid: int) -> Iterator[float]:
     """The peak memory of each process that a process has started, in MB."""
     for file in Path("/proc").glob("[0-9]*/status"):
@@ -205,7 +243,7 @@ def large(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any]]:
 
 
 def main() -> None:
-    parts = {"questions": questions, "large": large}
+    parts = {"questions": questions, "table_one": table_one, "large": large}
     parser = argparse.ArgumentParser(
         "scripts/bench pool", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -213,7 +251,7 @@ def main() -> None:
     parser.add_argument("--part", choices=parts, help="run only this part")
     parser.add_argument("--format", choices=("parquet", "csv"), default="parquet", help="of the sites' files")
     for name, default, words in (
-        ("--sites", 5, "sites in the part `questions`"),
+        ("--sites", 5, "sites in the parts `questions` and `table_one`"),
         ("--rows", 1_000_000, "rows at each of them"),
         ("--earlier", 200, "earlier questions; a site answers 500 in a day"),
         ("--large-rows", 10_000_000, "rows in the part `large`"),

@@ -121,12 +121,14 @@ class Study:
 
         _await(all_vote, "all nodes are connected and vote")
 
-    def await_offers(self) -> None:
+    def await_offers(self, table: str = "visits") -> None:
         client = self.institute.client()
-        _await(
-            lambda: len(pool_client.offered_tables(client)[0].offers) == len(self.clinics),
-            "the institute has all offers",
-        )
+
+        def has_all() -> bool:
+            offers = {offered.terms.name: offered.offers for offered in pool_client.offered_tables(client)}
+            return len(offers[table]) == len(self.clinics)
+
+        _await(has_all, "the institute has all offers")
 
 
 def _end(children: Sequence[Child]) -> None:

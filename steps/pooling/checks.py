@@ -91,7 +91,7 @@ def draft_answer(
     figures: list[_Figures] = []
     for part in (plan, *plan.parts):
         if (part.where, part.groups) not in groupings:
-            groupings[part.where, part.groups] = _Grouping(table, part, least)
+            groupings[part.where, part.groups] = _Grouping(table, part, totals, least)
         figures.append(_Figures(table, part, groupings[part.where, part.groups], totals, least, checker))
     if checker is not None:
         checker.settle([claim for part in figures for claim in part.claims.values()])
@@ -161,16 +161,20 @@ class _Groups:
         return self._behind[column]
 
 
-class _Grouping(_Groups):
+class _Grouping:
     """The groups of a plan that have enough persons, with their `labels`. `small` are the labels of some others."""
 
-    def __init__(self, table: SiteTable, plan: Plan, least: int) -> None:
+    def __init__(self, table: SiteTable, plan: Plan, totals: _Groups, least: int) -> None:
         groups, texts = table.grouped(plan)
         is_listed = groups.persons >= least
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
             raise QuestionError(f"the answer has more than {GROUPS_MAX:,} groups: {_FEWER_GROUPS}")
-        super().__init__(table, _listed_only(groups, is_listed))
+        self.groups = (
+            totals
+            if groups is totals.cells and len(listed)
+            else _Groups(table, _listed_only(groups, is_listed))
+        )
         self.labels, self.small = (
             _labels(groups, texts, listed),
             _labels(groups, texts, small[: WITHHELD_MAX + 1]),
@@ -193,13 +197,14 @@ class _Figures:
         checker: Checker | None,
     ) -> None:
         self._table, self._plan, self.grouping, self._totals = table, plan, grouping, totals
+        self._groups = grouping.groups
         self._least, self._checker = least, checker
         self._cells: dict[Figure, list[Cell]] = {
-            figure: [Withheld("threshold")] * grouping.cells.end for figure in plan.figures
+            figure: [Withheld("threshold")] * self._groups.cells.end for figure in plan.figures
         }
         self.claims: dict[Figure, Claim] = {}
         for figure in plan.figures:
-            behind = grouping.behind(figure.column)
+            behind = self._groups.behind(figure.column)
             passes = behind.persons >= least
             if table.terms.zeros:
                 self._set(figure, behind.sizes == 0, self._zero(figure))
@@ -213,7 +218,7 @@ class _Figures:
     def rows(self) -> tuple[Row, ...]:
         """The rows of the answer, once the claims are settled."""
         for figure, claim in self.claims.items():
-            behind = self.grouping.behind(figure.column)
+            behind = self._groups.behind(figure.column)
             if figure.kind in _COUNTS:
                 self._add_counts(figure, claim)
                 continue
@@ -249,7 +254,7 @@ class _Figures:
         return _count(0, 0) if figure.kind in _COUNTS else Sum("0", "0")
 
     def _counts(self, figure: Figure) -> list[int]:
-        behind = self.grouping.behind(figure.column)
+        behind = self._groups.behind(figure.column)
         counts: list[int] = (behind.persons if figure.kind == "persons" else behind.sizes).tolist()
         return counts
 
@@ -263,8 +268,8 @@ class _Figures:
 
     def _claim(self, figure: Figure, passes: Array) -> Claim:
         """A figure passes with its group, and then in its own span. A count of a key's values is a group itself."""
-        behind, all_rows = self.grouping.behind(figure.column), self._totals.cells
-        group, measure = Basis(GROUPS, self.grouping.cells, all_rows), self._table.measures.get(figure.column)
+        behind, all_rows = self._groups.behind(figure.column), self._totals.cells
+        group, measure = Basis(GROUPS, self._groups.cells, all_rows), self._table.measures.get(figure.column)
         if figure.kind == "persons":
             return Claim([group, Basis(PERSONS, behind, all_rows)], passes)
         if measure is None:

@@ -123,6 +123,9 @@ def _float_totals(cells: Cells, values: Array) -> list[Fraction]:
     rest = np.ldexp(values, cells.spread(-exponents))
     totals: Array = np.zeros(cells.end, object)
     for _ in range(_LIMBS):
+        if not rest.any():
+            totals = totals << _LIMB_BITS
+            continue
         rest *= 2.0**_LIMB_BITS
         limb = rest.astype(np.int64)
         rest -= limb

@@ -193,6 +193,8 @@ class SiteTable:
 
         The groups are ordered by their texts, with missing values last.
         """
+        if not (plan.where or plan.groups):
+            return self.all_rows, []
         rows = np.arange(self.rows)
         if plan.where:
             passes, places = self._evaluated(f"coalesce(({plan.where}), false)")

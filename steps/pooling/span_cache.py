@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import math
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,11 +17,14 @@ from msgspec import msgpack
 
 from comity.steps.pooling.layers import Array, Kind, Layer, distinct_pairs, mixed, np, ranks_in, unpacked
 from comity.steps.pooling.spans import EMPTY, FIGURES_MAX, Growth, Span, Vectors
+from comity.steps.tables.pandas_types import pd
 
 ATOMS_MAX: Final = 50_000
 """Beyond so many atoms, a span watches only a sample with about so many coordinates."""
 WATCHED_GROUPS: Final = 20
 """A sample has so many least groups of persons from each figure, if it has them: 100 persons by default."""
+_ROWS_OF_PERSON: Final = 16
+"""A figure whose rows in the sample would be enough for persons with so many rows needs no further persons."""
 _FigureName: TypeAlias = tuple[bytes, bytes, int]
 """The arrays that a layer names, and one of its cells."""
 
@@ -77,6 +81,10 @@ class DraftedSpan(NamedTuple):
     figures: set[_FigureName]
 
 
+def _needs_sample(watch: _Watch, growth: Growth) -> bool:
+    return watch.share == 1 and growth.atoms > ATOMS_MAX
+
+
 def span_name(ledger: int, person: int | None, least: int, kind: Kind) -> bytes:
     return hashlib.sha256(msgpack.encode([ledger, person, least, kind])).digest()
 
@@ -89,7 +97,8 @@ class Spans:
     ) -> None:
         self._store, self._context, self._kind, self._amounts = store, context, kind, amounts
         self._salt = np.frombuffer(hmac.digest(store.key, b"spans", "sha256"), "<i8")
-        self._is_fresh = is_fresh
+        self._is_fresh, self._wanted = is_fresh, WATCHED_GROUPS * context.least
+        self._secrets: dict[bytes, tuple[Array, Array, Array]] = {}
         self._layers = [] if is_fresh else list(filter(kind.includes, store.layers(context.ledger)))
         self._name = span_name(context.ledger, context.person, context.least, kind)
 
@@ -100,17 +109,21 @@ class Spans:
     def verdicts(self, layers: Sequence[Layer], precedence: Sequence[Array]) -> list[Array]:
         """For each layer, the verdict on each exact cell. Cells are tried by falling precedence. Nothing is added."""
         state, known = self.current(), self._figures_in(self._layers)
+        watch, verdicts = (
+            self._watch_for(state.watch, layers),
+            [np.zeros(layer.end, np.uint8) for layer in layers],
+        )
         while True:
-            watched = self._watched(state.watch)
+            if watch is not state.watch:
+                state = self._kept(self._settled(self._grown(_State(EMPTY, watch, 0))))
+            watched = self._watched(state.watch)[self._context.owners]
             news = [self._vectors(layer, watched, state.span.left, known) for layer in layers]
-            verdicts = [np.zeros(layer.end, np.uint8) for layer in layers]
             if not any(len(cells) for cells, _ in news):
                 return verdicts
             growth = self._growth(state.span, [vectors for _, vectors in news])
-            watch = self._better_watch(state, growth, layers)
-            if watch is state.watch:
+            if not _needs_sample(state.watch, growth):
                 break
-            state = self._kept(self._settled(self._grown(_State(EMPTY, watch, 0))))
+            watch = self._sample(state.watch, layers)
         ranks = np.concatenate([ranks[cells] for ranks, (cells, _) in zip(precedence, news, strict=True)])
         by_figure = growth.add(np.argsort(-ranks, kind="stable"))
         for of_layer, (cells, _) in zip(verdicts, news, strict=True):
@@ -147,7 +160,7 @@ class Spans:
         return Growth(span, vectors, self._context.owners, self._context.least)
 
     def _grown(self, state: _State) -> _State:
-        span, watched = state.span, self._watched(state.watch)
+        span, watched = state.span, self._watched(state.watch)[self._context.owners]
         known = self._figures_in(self._layers[: state.layers])
         for layer in self._layers[state.layers :]:
             cells, vectors = self._vectors(layer, watched, span.left, known)
@@ -155,8 +168,8 @@ class Spans:
             if not len(cells):
                 continue
             growth = self._growth(span, [vectors])
-            if (state.watch.share, growth.atoms > ATOMS_MAX) == (1, True):
-                return self._grown(_State(EMPTY, self._sample(state.watch, self._layers), 0))
+            if _needs_sample(state.watch, growth):
+                return self._grown(_State(EMPTY, self._sample(state.watch, []), 0))
             growth.add(np.arange(len(cells)), has_left=True)
             span = growth.span()
         return _State(span, state.watch, len(self._layers))
@@ -173,43 +186,46 @@ class Spans:
 
     # The sample
 
-    def _better_watch(self, state: _State, growth: Growth, layers: Sequence[Layer]) -> _Watch:
-        """The same watch, unless there are too many atoms for it, or it has too few persons of a new figure."""
-        watch = state.watch
+    def _watch_for(self, watch: _Watch, layers: Sequence[Layer]) -> _Watch:
+        """The same watch, unless these layers alone have too many atoms, or a figure with too few watched persons."""
         if watch.share == 1:
-            return self._sample(watch, [*self._layers, *layers]) if growth.atoms > ATOMS_MAX else watch
+            if math.prod(layer.end for layer in layers) <= ATOMS_MAX:
+                return watch
+            signature = np.zeros(len(self._context.owners), np.uint64)
+            for place, layer in enumerate(layers):
+                signature += mixed(np.arange(layer.end) + (place << 32)).take(self._labels(layer))
+            return watch if len(pd.unique(signature)) <= ATOMS_MAX else self._sample(watch, layers)
         if len(watch.added) > ATOMS_MAX:
             return watch
-        # Each change builds the span again, so a quarter of the wanted persons is enough.
-        watched, wanted = (
-            self._watched(replace(watch, aside=_Watch().aside)),
-            WATCHED_GROUPS * self._context.least,
-        )
+        watched = self._watched(replace(watch, aside=_Watch().aside))
         for layer in layers:
-            cells, persons = self._persons_in(layer)
-            present = np.bincount(cells[watched[persons]], minlength=layer.end)
-            if (present < np.minimum(np.bincount(cells, minlength=layer.end), wanted // 4)).any():
+            cells, persons = self._persons_of_small_cells(layer, watch.share)
+            # Each change builds the span again, so a quarter of the wanted persons is enough.
+            needed = np.minimum(np.bincount(cells, minlength=layer.end), self._wanted // 4)
+            if (np.bincount(cells[watched[persons]], minlength=layer.end) < needed).any():
                 return self._sample(watch, layers)
         return watch
 
     def _sample(self, watch: _Watch, layers: Sequence[Layer]) -> _Watch:
         share = min(watch.share, ATOMS_MAX / len(self._context.owners), 0.5)
         lots, added = self._lots(), [watch.added]
-        for layer in layers:
-            cells, persons = self._persons_in(layer)
-            wanted = WATCHED_GROUPS * self._context.least
-            is_small = np.bincount(cells[lots[persons] < share], minlength=layer.end) < wanted
-            cells, persons = cells[is_small[cells]], persons[is_small[cells]]
+        for layer in layers if watch.share < 1 else (*self._layers, *layers):
+            cells, persons = self._persons_of_small_cells(layer, share)
             order = np.lexsort((lots[persons], cells))
-            added.append(persons[order][ranks_in(np.bincount(cells)) < wanted])
+            added.append(persons[order][ranks_in(np.bincount(cells)) < self._wanted])
         persons = np.unique(np.concatenate(added))
+        persons = persons[lots[persons] >= share]
         return replace(watch, share=share, added=persons[np.argsort(lots[persons])][: ATOMS_MAX + 1])
+
+    def _persons_of_small_cells(self, layer: Layer, share: float) -> tuple[Array, Array]:
+        return self._persons_in(layer, layer.exact & (layer.sizes * share < _ROWS_OF_PERSON * self._wanted))
 
     def _lots(self) -> Array:
         """A secret number between 0 and 1 for each person."""
         return mixed(np.arange(len(self._context.owners) + 1) ^ self._salt[0]) / 2.0**64
 
     def _watched(self, watch: _Watch) -> Array:
+        """Whether each person is watched."""
         watched = (
             self._lots() < watch.share if watch.share < 1 else np.ones(len(self._context.owners) + 1, bool)
         )
@@ -219,44 +235,49 @@ class Spans:
 
     # Vectors
 
-    def _rows_in(self, layer: Layer) -> tuple[Array, Array]:
-        """Each exact cell with each of its row numbers."""
-        labels = unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
-        rows = np.flatnonzero(layer.exact.take(labels))
-        return labels[rows].astype(np.intp), rows
+    def _labels(self, layer: Layer) -> Array:
+        return unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
 
-    def _persons_in(self, layer: Layer) -> tuple[Array, Array]:
-        cells, rows = self._rows_in(layer)
-        persons = self._context.owners[rows]
-        return distinct_pairs(cells[persons > 0], persons[persons > 0])
+    def _persons_in(self, layer: Layer, is_chosen: Array) -> tuple[Array, Array]:
+        """Each of some cells with each of its persons."""
+        labels = self._labels(layer)
+        rows = np.flatnonzero(is_chosen.take(labels) & (self._context.owners > 0))
+        return distinct_pairs(labels[rows], self._context.owners[rows])
+
+    def _coordinates(self, amounts: bytes) -> tuple[Array, Array, Array]:
+        """The coordinate of each row number, and the two parts of its secret number. Their sums are exact."""
+        if amounts not in self._secrets:
+            coordinates = np.arange(len(self._context.owners)) << 32
+            if amounts:
+                hashes = np.frombuffer(self._context.read(amounts), "<u4")
+                coordinates[: len(hashes)] |= hashes
+            halves = mixed(coordinates ^ self._salt[1]).view(np.int32) >> 6
+            self._secrets = {amounts: (coordinates, halves[::2] / 2.0**25, halves[1::2] / 2.0**25)}
+        return self._secrets[amounts]
 
     def _vectors(
         self, layer: Layer, watched: Array, left: Array, known: set[_FigureName]
     ) -> tuple[Array, Vectors]:
-        """The exact cells of a layer that have not left before, and their vectors. `known` only saves time."""
+        """The exact cells of a layer that have not left before, and their vectors on the watched row numbers.
+
+        `known` only saves time.
+        """
         if known.issuperset(self._figures_of(layer, layer.exact)):
             nothing = np.zeros(0, np.int64)
             return nothing, Vectors(nothing, nothing, nothing)
-        owners = self._context.owners
+        coordinates, real, imaginary = self._coordinates(layer.amounts or self._amounts)
         if self._kind.unit == "persons":
-            cells, persons = self._persons_in(layer)
+            cells, persons = self._persons_in(layer, layer.exact)
             rows = persons - 1
         else:
-            cells, rows = self._rows_in(layer)
-        coordinates = rows << 32
-        if self._kind.unit == "values":
-            hashes = np.frombuffer(self._context.read(layer.amounts or self._amounts), "<u4")
-            coordinates |= np.pad(hashes, (0, len(owners) - len(hashes)))[rows]
-        # Multiples of 2**-25 add up exactly, in any order.
-        halves = mixed(coordinates ^ self._salt[1]).view(np.int32) >> 6
-        real, imaginary = (np.bincount(cells, halves[half::2], layer.end) / 2.0**25 for half in (0, 1))
-        prints = real + 1j * imaginary
+            cells, rows = self._labels(layer).astype(np.intp), slice(None)
+        prints = np.bincount(cells, real[rows], layer.end) + 1j * np.bincount(
+            cells, imaginary[rows], layer.end
+        )
         is_new = layer.exact & ~np.isin(prints, left)
-        if not (watched.all() and is_new[layer.exact].all()):
-            pairs = np.flatnonzero(is_new[cells] & watched[owners[rows]])
-            cells, coordinates = cells[pairs], coordinates[pairs]
-        figure = (np.cumsum(is_new) - 1).astype(np.int32)[cells]
-        return np.flatnonzero(is_new), Vectors(figure, coordinates, prints[is_new])
+        is_pair = is_new.take(cells) & watched[rows]
+        figure = (np.cumsum(is_new) - 1).astype(np.int32).take(cells[is_pair])
+        return np.flatnonzero(is_new), Vectors(figure, coordinates[rows][is_pair], prints[is_new])
 
     # The cache
 

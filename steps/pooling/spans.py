@@ -241,5 +241,7 @@ def _placed(known: Array, layers: Sequence[Vectors], rows: int) -> tuple[Array, 
 
 
 def _looked_up_or_added(known: Array, coordinates: Array) -> tuple[Array, Array]:
+    if not len(known) and (coordinates[1:] > coordinates[:-1]).all():
+        return np.arange(len(coordinates)), coordinates
     places, distinct = pd.factorize(np.concatenate([known, coordinates]))
     return places[len(known) :], distinct

@@ -85,24 +85,24 @@ class Checker:
         total = self._layer(
             Basis(kind, basis.total, basis.total, basis.amounts), np.array([False, not self._let_go])
         )
-        tried, precedence = (
-            [total, *layers.values()],
-            [np.full(2, _FIRST), *(cells.persons for cells in layers)],
-        )
+        # If the total is asked for, it stands only once.
+        tried = {basis.total: total} | layers
+        precedence = [np.full(2, _FIRST), *(cells.persons for cells in list(tried)[1:])]
 
         def spans(*, is_fresh: bool) -> Spans:
             return Spans(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
 
         earlier = spans(is_fresh=self._let_go)
-        verdicts = alone = earlier.verdicts(tried, precedence)
-        if not earlier.is_empty and any((verdict == Verdict.ISOLATES).any() for verdict in verdicts[1:]):
-            alone = spans(is_fresh=True).verdicts(tried, precedence)
-        places = {cells: place for place, cells in enumerate(layers, 1)}
-        for claim in claims:
-            for place in (places.get(basis.cells) for basis in claim.bases if basis.kind == kind):
-                for cell in np.flatnonzero(claim.exact & (verdicts[place] > 0)).tolist() if place else ():
+        verdicts = alone = earlier.verdicts(list(tried.values()), precedence)
+        places = {cells: place for place, cells in enumerate(tried) if cells in layers}
+        is_refused = any((verdicts[place] == Verdict.ISOLATES).any() for place in places.values())
+        if is_refused and not earlier.is_empty:
+            alone = spans(is_fresh=True).verdicts(list(tried.values()), precedence)
+        for claim in (claim for claim in claims if claim.exact.any()):
+            for place in (places[basis.cells] for basis in claim.bases if basis.kind == kind):
+                for cell in np.flatnonzero(claim.exact & (verdicts[place] > 0)).tolist():
                     claim.exact[cell] = False
-                    claim.causes[cell] = _cause(verdicts[place or 0][cell], alone[place or 0][cell])
+                    claim.causes[cell] = _cause(verdicts[place][cell], alone[place][cell])
         return [total] if total.exact[1] and verdicts[0][1] == Verdict.PASSES else []
 
     def _exact_layers(self, kind: Kind, claims: Sequence[Claim]) -> dict[Cells, Layer]:
