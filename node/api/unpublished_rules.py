@@ -142,6 +142,8 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
         earlier = (policy for epoch in epochs for policy in _policies(core, epoch.body).values())
         if any(source.policy.is_same_as(policy) for policy in earlier):
             problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
+            if not core.is_alone:
+                return _Edit(problem, "Get the newer file from the member that has published it")
             return _Edit(
                 problem, f"Update the project, or go back to its rules with `{_publish_command(core)}`"
             )

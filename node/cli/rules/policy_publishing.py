@@ -162,7 +162,7 @@ def project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str
             f"there is no {path}: run the command in your project, or name a file with --policy"
         )
     if len(held.in_force) > 1 and _own_coalitions(hand):
-        cure = f"Keep theirs in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
+        cure = f"Get theirs from its author, keep it in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
         return [path], [f"The partners would get {path}, which may be for your own coalition. {cure}"]
     return [path], []
 
