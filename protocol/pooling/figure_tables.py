@@ -55,8 +55,8 @@ _IN_LINES: Final = ("mean of {}", "stddev of {}", "median of {}")
 _CAUSES: Final = {
     "threshold": "too few persons are behind them. Ask for larger groups, and check your filter for a mistyped value.",
     "values": "two persons dominate the values, or nearly all values are equal. Ask for larger groups, or a median.",
-    "remainder": "the table's total and the other groups would leave a few persons over. Merge thin groups with CASE,"
-    " or choose wider bins.",
+    "remainder": "the table's total and the other groups would leave a few persons over. Merge the thin groups and the"
+    " group with the range, with CASE or wider bins.",
     "earlier": "together with an earlier question they would reveal a few persons. Ask for coarser groups, or ask the"
     " site's officer to allow these figures.",
     "memory": "the memory of earlier answers is lost. Ask the site's operator.",

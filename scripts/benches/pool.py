@@ -154,10 +154,10 @@ def questions(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any
 
 
 def write_patients(path: Path, rows: int) -> None:
-    """Make up twenty columns. Each but the first two lacks 3 % of its values."""
+    """Make up twenty columns. Each but the first four lacks 3 % of its values."""
     columns = [f"'{path.parent.name}-' || range AS patient_id"]
     for place, levels in enumerate(LEVELS):
-        known = "true" if place < 2 else f"hash(range, {place}, 'known') % 100 >= 3"
+        known = f"({place} < 2 OR hash(range, {place}, 'known') % 100 >= 3)"
         level = f"floor({levels} * pow(hash(range, {place}) % 1000 / 1000, 1.5))::INT"
         number = f"(hash(range, {place}, 'a') % 300 + hash(range, {place}, 'b') % 300) / 10 + 20"
         columns.append(f"CASE WHEN {known} THEN 'level ' || {level} END AS category_{place}")

@@ -23,8 +23,9 @@ from demo_pool.study import WARDS, Study
 from demo_short.terminal import Folder, each_runs, perform, require, say
 
 OFFICER: Final = "data-protection-officer"
-OFFER: Final = "comity offer visits.csv"
+OFFER: Final = "comity offer visits.csv --cut"
 POOL: Final = f'comity pool "{WARDS}"'
+EXACT_WARDS: Final = 2
 NEXT: Final = """\
 scripts/demo --pool --keep DIR   leaves the tables, the nodes' homes and the proof in DIR
 docs/pool.md                     asks a question of your own"""
@@ -61,7 +62,7 @@ def offer(study: Study) -> None:
 
 
 def ask(study: Study) -> None:
-    institute, _, south, west = study.members
+    institute, north, south, west = study.members
     say(
         "The institute asks. One answer waits, so there is no table yet:",
         shown(institute, POOL, f"{south.name} has answered", f"{west.name} waits", status=DEFERRED),
@@ -74,13 +75,17 @@ def ask(study: Study) -> None:
         shown(west, f"comity release approve {answer} --to {institute.name} --yes"),
     )
     say(
-        "The institute asks again. One count is a range:",
+        "The institute asks again. Two counts are ranges:",
         shown(institute, f"{POOL} --out wards.csv --proof wards.proof", "42 to 46"),
     )
     require_right(study)
     left = shown(south, f"comity offer --show {question.question[:16]}", "burns")
     require("burns" not in left.partition("stay here")[0], "the small group stays at south")
-    say("South has only three patients with burns. It sees what has left, and what has stayed:", left)
+    say(
+        "South has only three patients with burns. One more ward stays, or its total would reveal them:", left
+    )
+    describe = f"comity pool --describe visits --by sex --columns age,days --sites {north.name},{south.name}"
+    say("One command gives a Table 1:", shown(institute, describe, "mean (SD)"))
 
 
 def require_right(study: Study) -> None:
@@ -88,9 +93,15 @@ def require_right(study: Study) -> None:
     visits = duckdb.read_csv([str(clinic.path / "visits.csv") for clinic in study.clinics])
     rows = csv.DictReader((study.institute.path / "wards.csv").read_text().splitlines())
     pooled = {row["ward"]: row for row in rows}
-    for ward, patients, days in visits.filter("ward != 'burns'").query("visits", WARDS).fetchall():
-        require(int(pooled[ward]["patients"]) == patients, f"{ward} has {patients} patients")
-        require(math.isclose(float(pooled[ward]["days"]), days), f"{ward} has a mean of {days} days")
+    require(sum(row["exact"] == "true" for row in pooled.values()) == EXACT_WARDS, "two wards are exact")
+    for ward, patients, days in visits.query("visits", WARDS).fetchall():
+        row = pooled[ward]
+        require(
+            int(row["patients_low"]) <= patients <= int(row["patients_high"]),
+            f"{ward} has {patients} patients",
+        )
+        if row["exact"] == "true":
+            require(math.isclose(float(row["days"]), days), f"{ward} has a mean of {days} days")
 
 
 def verify(study: Study, reviewer: Folder) -> None:

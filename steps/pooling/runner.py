@@ -40,7 +40,7 @@ from comity.node.client.runner_pipe import (
 )
 from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, QuestionError
+from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, Group, Plan, QuestionError
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.writing.identifiers import member_of
 from comity.steps.agent_queries import extracts
@@ -63,6 +63,7 @@ from comity.steps.storage.disk.asset_folder import actuation_beside
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import whole
+from comity.steps.tables.duckdb_types import quoted
 
 TABLES_KEPT: Final = 4
 """Offered tables that stay in memory: those that were used last."""
@@ -152,7 +153,7 @@ class SiteRunner(Runner):
             misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
             message=binary
             and f"No sum or mean of {binary} leaves: with only two values, that would be a count",
-            assumptions=[*table.assumptions, *notes],
+            assumptions=[*table.assumptions, *notes, *_thin_keys(table, job.least_group)],
             waiting_rows=table.waiting_rows,
             figures_held=self._figures_held(data, table, job.least_group),
             figures_max=FIGURES_MAX,
@@ -330,6 +331,24 @@ class SiteRunner(Runner):
             source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone, cut=cut
         )
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, digest_of(kept))
+
+
+def _thin_keys(table: SiteTable, least: int) -> list[str]:
+    """A sentence about the keys with few values that leave a few persons over. Only the site can mend that."""
+    names: list[str] = []
+    for column in (column for column in table.terms.columns if column.values if column.name in table.filled):
+        groups, _ = table.grouped(
+            Plan(table.terms.name, (), "", (Group(quoted(column.name), column.type),), ())
+        )
+        small = groups.where(groups.spread(groups.persons < least))
+        if len(small.rows) and np.count_nonzero(np.unique(small.person)) < least:
+            names.append(column.name)
+    sentence = (
+        f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(names)}. A table by such a key"
+        " then also loses its next smallest group. Before the first question, map rare values with --value, or remove"
+        " these rows."
+    )
+    return [sentence] if names else []
 
 
 def _extract_name(data: OfferedData) -> str:

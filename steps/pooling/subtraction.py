@@ -59,12 +59,11 @@ class Checker:
         return self._memory.encoded(self._entry)
 
     def settle(self, claims: Sequence[Claim]) -> None:
-        """Test the claims, their groups first. A figure that fails in one span is recorded in none."""
+        """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
         kinds = dict.fromkeys([GROUPS, *(basis.kind for claim in claims for basis in claim.bases)])
         totals = {kind: self._test(kind, claims) for kind in kinds}
         for kind, total in totals.items():
-            if layers := list(self._exact_layers(kind, claims).values()):
-                self._entry.layers.extend([*total, *layers])
+            self._entry.layers.extend([*total, *self._exact_layers(kind, claims).values()])
 
     def ranges(self, claim: Claim) -> dict[int, Range]:
         """The ranges for the cells of a count that are not exact."""

@@ -149,9 +149,7 @@ def offer(
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
         file, asset = _file_and_asset(source)
         values = _parse_value_mappings(value or [])
-        form = OfferForm(
-            name.lower() or _table_for(client, source), file, asset, columns, values, without or []
-        )
+        form = OfferForm(name.lower() or _table_for(at, source), file, asset, columns, values, without or [])
         form = replace(form, cut=cut, encoding=encoding, time_zone=time_zone or _local_zone())
         strict = replace(form, least_group=least_group, approval=approval, askers=asker or [])
         _offer(at, client, replace(strict, questions_per_day=per_day, days=days))
@@ -165,9 +163,10 @@ def offer(
         _list(at, client, limit)
 
 
-def _table_for(client: NodeClient, source: str) -> str:
-    from comity.node.client import pool_client
+def _table_for(at: CommonOptions, source: str) -> str:
+    from comity.node.client import NodeClient, pool_client
 
+    client = NodeClient.of_home(at.hand().home.path).within(at.coalition)
     names = {offered.terms.name for offered in pool_client.offered_tables(client)}
     return names.pop() if len(names) == 1 else Path(source).stem.lower()
 

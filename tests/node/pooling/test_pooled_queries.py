@@ -42,7 +42,7 @@ def table(members):
 def pooled(members):
     """A question that both clinics have answered: its table, the result, and the file of the proof."""
     (institute, north, south), table = members, TABLES.pop()
-    offer(north, institute, table, visits(east=40, icu=30, burns=2))
+    offer(north, institute, table, visits(east=40, icu=30))
     offer(south, institute, table, visits(east=20, icu=4, burns=3))
     proof = institute.home.parent / "wards.proof"
     return table, institute.comity("pool", WARDS.format(table), "--proof", proof), proof
@@ -256,7 +256,7 @@ def test_a_site_is_stricter_and_withdraws(members, table):
 @pytest.mark.slow
 def test_an_answer_waits_for_its_officer(members, table):
     institute, north, south = members
-    file = offer(north, institute, table, visits(east=40, icu=2), "--approval", "officer")
+    file = offer(north, institute, table, visits(east=40), "--approval", "officer")
     offer(south, institute, table, visits(east=20))
     sql, person = WARDS.format(table), officer(north)
     assert institute.comity("pool", sql, status=WAITS)["sites"] == {NORTH: "waits", SOUTH: "answered"}
@@ -304,8 +304,8 @@ def test_a_decline_stands(members):
 @pytest.mark.slow
 def test_two_approved_answers_are_compared_when_they_leave(members, table):
     institute, north, _ = members
-    offer(north, institute, table, visits(east=40, icu=1), "--approval", "officer")
-    questions, person = (TOTAL.format(table), TOTAL.format(table) + " WHERE ward = 'east'"), officer(north)
+    offer(north, institute, table, visits(east=60), "--approval", "officer")
+    questions, person = [f"{TOTAL.format(table)} WHERE age < {end}" for end in (61, 60)], officer(north)
     for sql in questions:
         institute.comity("pool", sql, status=WAITS)
     for question in north.comity("offer")["questions"]:
@@ -331,6 +331,30 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
     assert "may approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
     north.comity(*let_go, *officer(north))
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
+
+
+@pytest.mark.slow
+def test_new_rows_wait_for_the_next_data_cut(members, table):
+    institute, north, _ = members
+    file, sql = offer(north, institute, table, visits(east=40).assign(age=None), "--cut"), TOTAL.format(table)
+    assert "The column age is empty" in north.says("offer")
+    first = institute.comity("pool", sql)
+    visits(east=50).to_csv(file, index=False)
+    assert institute.comity("pool", sql + " WHERE sex IS NOT NULL")["rows"] == first["rows"]
+    listed = next(own for own in north.comity("offer")["offers"] if own["table"] == table)
+    assert (listed["waiting_rows"], listed["figures_held"]["sums of days"]) == (20, 1)
+    assert f"Data cut: {NORTH} on" in " ".join(first["notes"])
+    visits(east=50).assign(sex=lambda rows: rows.sex.where(rows.age != 69)).to_csv(file, index=False)
+    renewed = north.says("offer", file, "--as", table, "--cut")
+    assert ("can cost half" in renewed, "or have a rare one, in: sex." in renewed) == (True, True)
+    assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
+
+    offers = (body for body in map(decode_body, north.records("study", "offer")) if body.table == table)
+    next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()
+    assert f"{NORTH} has declined" in institute.says("pool", f"SELECT count(*) FROM {table}", status=WAITS)
+    assert "A data cut needs" in north.says("offer", file, "--as", table, "--cut", status=1)
+    north.comity("offer", "--accept-loss", table, "--yes")
+    assert institute.comity("pool", f"SELECT count(*) AS n FROM {table}")["rows"][0]["n"] == 100
 
 
 @pytest.mark.slow

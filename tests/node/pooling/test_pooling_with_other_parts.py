@@ -90,7 +90,7 @@ def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
         for member in (institute, north):
             backup(member)
         withdraw(north, tmp_path, 1)
-        make("secret_stays", visits(cardiology=40, oncology=2), home=north.home, store=tmp_path)
+        make("secret_stays", visits(cardiology=40, oncology=3, urology=3), home=north.home, store=tmp_path)
         offer(north, institute, "visits", tmp_path / "secret_stays.parquet")
         result = institute.comity("pool", WARDS.format("visits"), "--proof", tmp_path / "proof")
         assert [(row["ward"], row["patients"]) for row in result["rows"]] == [("cardiology", 40)]
@@ -119,7 +119,7 @@ def test_two_studies_share_a_memory_and_learn_nothing_of_each_other():
         offer(north, east, "visits", file, "--coalition", "trial")
         assert patients(institute) == (41, 41)
         assert east.records("trial", "intent", "vote", "question") == []
-        assert patients(east, f"{PATIENTS} WHERE ward = 'east'") == (37, 40)
+        assert patients(east, f"{PATIENTS} WHERE ward = 'east'") == (37, 41)
 
 
 def runners_of(site):
@@ -158,7 +158,7 @@ def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
         (runner,) = runners_of(north)
         os.kill(runner, signal.SIGKILL)
         in_east = f"{PATIENTS} WHERE ward = 'east'", "--sites", NORTH
-        assert patients(institute, *in_east) == (39, 42)
+        assert patients(institute, *in_east) == (39, 43)
 
         assert "no loss" in north.says("offer", "--accept-loss", "visits", "--yes", status=1)
         restore(here, north, saved)
@@ -167,7 +167,7 @@ def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
         assert "--accept-loss" in north.says("offer")
         assert "can learn their values" in north.says("offer", "--accept-loss", "visits", status=2)
         north.comity("offer", "--accept-loss", "visits", "--yes")
-        assert patients(institute, *in_east) == (39, 42)
+        assert patients(institute, *in_east) == (39, 43)
         offer(north, institute, "visits", visits(east=43, icu=1))
         assert patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
         assert f"{NORTH} accepted the loss" in institute.says("pool", "--tables")
