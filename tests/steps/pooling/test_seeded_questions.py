@@ -1,4 +1,4 @@
-"""Generated questions against DuckDB, a curious analyst against an oracle of sets, and thirty ordinary questions."""
+"""Generated questions against DuckDB, and thirty ordinary questions."""
 
 from __future__ import annotations
 
@@ -6,26 +6,23 @@ import contextlib
 import random
 import statistics
 from collections import Counter
-from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
 from itertools import product
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import duckdb
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import Answer, Bins, Count, Sum
+from comity.protocol.pooling.figures import Count
 from comity.protocol.pooling.merging import pool_answers, quotient
-from comity.steps.tables.pandas_types import pa, pc
+from comity.steps.tables.pandas_types import pc
 from pooling_sites import VISITS, made_up_visits, open_site
 
 pytestmark = pytest.mark.slow
 
-LEAST = 5
 FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
 
@@ -103,11 +100,7 @@ def check_cell(database: Any, figure: Any, cell: Any, rows: list[Any]) -> None:
         return
     values = [row[figure.column] for row in rows if row["site"] in cell.sites]
     if figure.kind == "bins":
-        assert sum(int(span.low) for span in cell.spans) == len(values)
-        for edge in range(59):
-            below = sum(value <= edge for value in values)
-            assert sum(int(span.low) for span in cell.spans if span.last <= edge) <= below
-            assert sum(int(span.low) for span in cell.spans if span.first <= edge) >= below
+        check_bins(cell.spans, values)
     elif values:
         assert int(cell.values) == len(values)
         # DuckDB's own variance loses digits at a mean of 1e9, unless the values are shifted.
@@ -122,99 +115,27 @@ def check_cell(database: Any, figure: Any, cell: Any, rows: list[Any]) -> None:
             assert Decimal(cell.total) == total
 
 
-class Shown(NamedTuple):
-    """The exact cells of one figure. Each is a set of items that begin with their person."""
+def check_bins(spans: Any, days: list[int]) -> None:
+    """The counts of bins are rounded. Only their sums from either end hold, within their ranges."""
 
-    family: str
-    cells: list[frozenset[tuple[Any, ...]]]
+    def holds(count: int, surely: list[Any], perhaps: list[Any]) -> bool:
+        return (
+            sum(int(span.low) for span in surely) <= count <= sum(int(span.high or count) for span in perhaps)
+        )
 
-
-def shown_in(answer: Answer, rows: dict[Any, Any], person: str) -> Iterator[Shown]:
-    for place, figure in enumerate(answer.plan.figures):
-        family = {"persons": "persons", "sum": f"sum {figure.column}"}.get(figure.kind, figure.column)
-        shown = Shown("" if family == "smoker" else family, [])
-        for group in answer.rows:
-            assert len({row[person] for row in rows[group.group]}) >= LEAST
-            cell = group.cells[place]
-            behind = [row for row in rows[group.group] if row[figure.column or person] is not None]
-            names = {"persons": [person], "sum": [person, "row", figure.column]}.get(
-                figure.kind, [person, "row"]
-            )
-            items = frozenset(tuple(row[name] for name in names) for row in behind)
-            if isinstance(cell, Count):
-                assert int(cell.low) <= len(items) <= int(cell.high or len(items))
-            if isinstance(cell, Bins):
-                for first, (last, count) in zip([-1, *dict(cell.runs)], cell.runs, strict=False):
-                    shown.cells.append(
-                        frozenset(
-                            (row[person], row["row"])
-                            for row in behind
-                            if first < min(row["days"], 59) <= last
-                        )
-                    )
-                    assert count.low == str(len(shown.cells[-1]))
-            elif isinstance(cell, Sum) or (isinstance(cell, Count) and cell.low == cell.high):
-                shown.cells.append(items)
-        yield shown
-
-
-def leaks(one: Shown, other: Shown) -> Iterator[frozenset[Any]]:
-    """The sets of too few persons that a figure, or a subtraction of figures, is about."""
-    nothing = frozenset[Any]()
-    derived = list(one.cells)
-    for whole in one.cells:
-        derived += [
-            whole ^ part for part in other.cells if one.family != "persons" or len(whole) != len(part)
-        ]
-        parts = [part for part in other.cells if part <= whole]
-        if sum(map(len, parts)) == len(nothing.union(*parts)):
-            derived.append(whole.difference(*parts))
-    if one.family != "persons":
-        derived.append(nothing.union(*one.cells) ^ nothing.union(*other.cells))
-    return (items for items in derived if 0 < len({item[0] for item in items}) < LEAST)
-
-
-def analyst_finds(path: Path, seed: int, *, let_go: bool) -> list[str]:
-    chance = random.Random(seed)
-    person = "patient_id" if seed % 3 else "row"
-    table = made_up_visits(seed, chance.choice([80, 170, 196]), 200).append_column("row", [np.arange(200)])
-    waiting = chance.sample(table.to_pylist(), 200)
-    rows = [waiting.pop() for _ in range(190)]
-    figures = ["count(*)", "count(smoker)", "sum(days)", "sum(cost)", "count(cost)", "median(days)"]
-    figures += ["count(DISTINCT patient_id)" if seed % 3 else "count(*) AS n"]
-    seen, questions = list[tuple[str, Shown]](), list[Any]()
-    with open_site(path) as site, duckdb.connect(config={"threads": 1}) as database:
-        for turn in range(24):
-            if turn % 6 == 0:
-                rows = chance.sample(rows, len(rows) - chance.randint(0, 1)) + [
-                    waiting.pop() for _ in range(chance.randint(0, 2))
-                ]
-                rows[0]["days"] += 1
-                version = pa.Table.from_pylist(rows, table.schema)
-                database.register("visits", version)
-                site.offer(version.drop_columns("row"), VISITS if seed % 3 else replace(VISITS, person=None))
-            questions.append(chance.choice(questions) if turn % 4 == 3 else generated(chance, figures))
-            sql, groups, where = questions[-1]
-            behind = by_group(database, groups, where, "list(visits)")
-            seen += [
-                (f"{turn}: {sql}", shown)
-                for shown in shown_in(site.answer(sql, let_go=let_go), behind, person)
-            ]
-    return [
-        f"{one.family}: {first} / {second}: {set(items)}"
-        for (first, one), (second, other) in product(seen, seen)
-        if one.family == other.family
-        for items in leaks(one, other)
-    ]
-
-
-@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=FURTHER)])
-def test_no_two_answers_give_a_figure_of_few_persons(tmp_path: Path, seed: int) -> None:
-    assert analyst_finds(tmp_path / "memory", seed, let_go=False) == []
-
-
-def test_the_oracle_finds_leaks_if_answers_are_not_compared(tmp_path: Path) -> None:
-    assert analyst_finds(tmp_path / "memory", 1, let_go=True)
+    assert holds(len(days), spans, spans)
+    for edge in range(59):
+        below = sum(value <= edge for value in days)
+        assert holds(
+            below,
+            [span for span in spans if span.last <= edge],
+            [span for span in spans if span.first <= edge],
+        )
+        assert holds(
+            len(days) - below,
+            [span for span in spans if span.first > edge],
+            [span for span in spans if span.last > edge],
+        )
 
 
 def ordinary_fates(folder: Path, seed: int) -> list[tuple[int, str]]:

@@ -1,0 +1,229 @@
+"""No weighted sum of a site's exact figures rests on fewer than five persons, after 200 questions and some renewals.
+
+DuckDB gives the rows behind each figure, and `subtraction_oracle` searches all weighted sums of one kind, completely.
+
+| kind | figures | entries |
+|---|---|---|
+| rows | counts of rows, and of a key's values | rows |
+| persons | counts of distinct persons | persons |
+| each measure | its sums, squares and counts of values | rows, each with its value |
+
+The key `age` is also a measure, so its count of values belongs to its sums. Ranges and the counts of bins are no part
+of the rule. Nobody who has lost a row gets a new row: the site could not tell that from a correction.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import numpy as np
+import pytest
+
+from comity.protocol.pooling.figures import Answer, Cell, Count, Figure, Sum
+from comity.steps.tables.pandas_types import pa
+from pooling_sites import Site, made_up_visits, open_site
+from subtraction_oracle import Entry, Span
+
+LEAST = 5
+FURTHER = pytest.mark.thorough("test_subtraction_oracle.py has another seed")
+MEASURES = ("days", "bmi", "cost")
+GROUPS = [
+    *("ward", "sex", "smoker", "died", "diagnosis", "year(admitted)", "quarter(admitted)", "age // 20 * 20"),
+    *(f"CASE WHEN age < {age} THEN 'a' ELSE 'b' END" for age in (50, 52, 65)),
+]
+FIGURES = [
+    *("count(*)", "count(DISTINCT patient_id)", "count(smoker)", "count(age)", "avg(age)", "median(days)"),
+    *(f"{function}({measure})" for function in ("count", "sum", "stddev") for measure in MEASURES),
+]
+
+
+def generated(chance: random.Random) -> tuple[list[str], str, list[str]]:
+    """The groups, the filter and the figures of a question. Most filters leave out only a few rows."""
+    filters = [
+        f"age < {chance.randint(70, 100)}",
+        f"age >= {chance.randint(15, 45)}",
+        f"diagnosis <> 'D{chance.randint(1, 20):02}'",
+        f"ward <> 'W0{chance.randint(1, 8)}'",
+        f"ward IN ('W01', 'W0{chance.randint(2, 8)}')",
+        f"admitted >= DATE '2020-{chance.randint(1, 12):02}-15'",
+        "smoker IS NOT NULL",
+        "NOT died",
+    ]
+    where = " AND ".join(chance.sample(filters, chance.choice([0, 0, 1, 1, 2])))
+    return (
+        chance.sample(GROUPS, chance.choice([0, 1, 1, 2])),
+        where,
+        chance.sample(FIGURES, chance.randint(1, 4)),
+    )
+
+
+class Hospital:
+    """A table that changes. Each row has a number, which the site is not told."""
+
+    def __init__(self, seed: int, chance: random.Random) -> None:
+        patients = chance.randint(70, 150)
+        table = made_up_visits(seed, patients, 2 * patients)
+        self.chance, self.schema = chance, table.schema
+        self.all_rows: list[dict[str, Any]] = [
+            {**row, "number": number} for number, row in enumerate(table.to_pylist())
+        ]
+        for row in chance.sample(self.all_rows, chance.randint(2, 6)):
+            row["patient_id"] = None
+        newcomers = set(chance.sample(range(patients), 10))
+        self.waiting = [row for row in self.all_rows if row["patient_id"] in newcomers]
+        self.waiting += chance.sample([row for row in self.all_rows if row not in self.waiting], 10)
+        self.rows = [row for row in self.all_rows if row not in self.waiting]
+        self.withdrawn = set[int]()
+
+    def change(self) -> str:
+        """Make one change, and return its name."""
+        chance = self.chance
+        kind = chance.choice(["value", "key", "withdrawal", "deletion", "new rows", "new rows"])
+        row = chance.choice([row for row in self.rows if row["patient_id"] is not None])
+        if kind in ("value", "key"):
+            column = chance.choice(MEASURES if kind == "value" else ("ward", "smoker", "age"))
+            row[column] = chance.choice(
+                [other[column] for other in self.rows if other[column] != row[column]]
+            )
+        elif kind == "withdrawal":
+            self.withdrawn ^= {chance.choice([row["patient_id"], row["patient_id"], *self.withdrawn])}
+        elif kind == "deletion":
+            self.rows.remove(row)
+            self.waiting = [other for other in self.waiting if other["patient_id"] != row["patient_id"]]
+        else:
+            chance.shuffle(self.waiting)
+            count = chance.choice([1, 2, 4, 12])
+            self.rows, self.waiting = self.rows + self.waiting[:count], self.waiting[count:]
+        chance.shuffle(self.rows)
+        return kind
+
+    def offer(self, site: Site, database: Any) -> None:
+        kept = [place for place, row in enumerate(self.rows) if row["patient_id"] not in self.withdrawn]
+        site.offer(pa.Table.from_pylist(self.rows, self.schema), kept=kept)
+        numbered = self.schema.append(pa.field("number", pa.int64()))
+        database.register("visits", pa.Table.from_pylist([self.rows[place] for place in kept], numbered))
+
+    def rows_by_group(self, database: Any, groups: list[str], where: str) -> dict[Any, list[dict[str, Any]]]:
+        items = ", ".join([*(f"CAST({group} AS VARCHAR)" for group in groups), "list(number)"])
+        truth = database.execute(f"SELECT {items} FROM visits WHERE {where or True} GROUP BY ALL").fetchall()
+        return {
+            tuple(group): [self.all_rows[number] for number in numbers or ()] for *group, numbers in truth
+        }
+
+
+def entries_of(figure: Figure, rows: list[dict[str, Any]]) -> tuple[str, frozenset[Entry]]:
+    """The kind of a figure, and the entries that it adds up."""
+    if figure.kind == "persons":
+        return "persons", frozenset(Entry(row["patient_id"]) for row in rows) - {Entry(None)}
+    rows = [row for row in rows if row[figure.column or "number"] is not None]
+    if figure.column in (*MEASURES, "age"):
+        return figure.column, frozenset(
+            Entry(row["patient_id"], row["number"], row[figure.column]) for row in rows
+        )
+    return "rows", frozenset(Entry(row["patient_id"], row["number"]) for row in rows)
+
+
+def is_exact(cell: Cell, count: int) -> bool:
+    """Also asserts that a count, a range or a sum holds the true count."""
+    if isinstance(cell, Count):
+        assert int(cell.low) <= count <= int(cell.high or count)
+        return cell.low == cell.high
+    if isinstance(cell, Sum):
+        assert int(cell.values) == count
+    return isinstance(cell, Sum)
+
+
+def exact_figures(
+    answer: Answer, rows: dict[Any, list[dict[str, Any]]]
+) -> list[tuple[str, frozenset[Entry]]]:
+    exact = []
+    for row in answer.rows:
+        for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
+            kind, entries = entries_of(figure, rows[row.group])
+            if is_exact(cell, len(entries)):
+                exact.append((kind, entries))
+    return exact
+
+
+def spans_after(path: Path, seed: int, questions: int, *, let_go: bool = False) -> dict[str, Span]:
+    """Ask a site, and return the span of its exact figures for each kind. A fifth of the questions are repeated."""
+    chance = random.Random(seed)
+    hospital, asked = Hospital(seed, chance), list[Any]()
+    changes = set(chance.sample(range(1, questions), chance.choice([4, 8, 16])))
+    figures = defaultdict[str, list[frozenset[Entry]]](list)
+    with open_site(path) as site, duckdb.connect(config={"threads": 1}) as database:
+        hospital.offer(site, database)
+        for turn in range(questions):
+            if turn in changes:
+                hospital.change()
+                hospital.offer(site, database)
+            asked.append(chance.choice(asked) if turn % 5 == 4 else generated(chance))
+            groups, where, items = asked[-1]
+            clauses = f"{where and 'WHERE'} {where} {'GROUP BY ALL' if groups else ''}"
+            answer = site.answer(
+                f"SELECT {', '.join([*groups, *items])} FROM visits {clauses}", let_go=let_go
+            )
+            for kind, entries in exact_figures(answer, hospital.rows_by_group(database, groups, where)):
+                figures[kind].append(entries)
+    return {kind: Span(figures[kind]) for kind in ("rows", "persons", "age", *MEASURES)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*(pytest.param(seed, marks=FURTHER) for seed in range(8)), 8])
+def test_no_weighted_sum_of_exact_figures_rests_on_few_persons(tmp_path: Path, seed: int) -> None:
+    spans = spans_after(tmp_path / "memory", seed, 200)
+    for kind, span in spans.items():
+        assert next(span.leaks(LEAST), None) is None, kind
+    assert sum(span.rank for span in spans.values()) >= 50, "too few figures were exact to show anything"
+
+
+def test_a_count_of_persons_does_not_make_a_changed_total_of_rows_exact(tmp_path: Path) -> None:
+    """A known patient gets one more row. The total of persons is unchanged, and the total of rows must stay a range."""
+    table = made_up_visits(0, 60, 121)
+    with open_site(tmp_path / "memory") as site:
+        site.offer(table.slice(0, 120))
+        assert site.ask("count(*)") == ["120"]
+        site.offer(table)
+        site.ask("count(DISTINCT patient_id)", "sex = 'female'")
+        assert site.ask("count(*)") != ["121"]
+
+
+@pytest.mark.slow
+def test_the_oracle_finds_leaks_if_answers_are_not_compared(tmp_path: Path) -> None:
+    spans = spans_after(tmp_path / "memory", 0, 40, let_go=True)
+    assert next(spans["rows"].leaks(LEAST))
+
+
+def test_the_oracle_finds_a_planted_sum_on_four_persons() -> None:
+    """Three large figures leave all rows of four persons over, and the rows without an id."""
+    chance = random.Random(0)
+    entries = [Entry(row // 2, row) for row in range(160)]
+    planted = frozenset([*entries[40:44], *entries[100:104], Entry(None, 160), Entry(None, 161)])
+    others = [entry for entry in entries if entry not in planted]
+    figures = [frozenset(chance.sample(entries, 70)) for _ in range(50)]
+    figures += [frozenset(others[:30]), frozenset(others[30:90])]
+    assert not list(Span(figures).leaks(LEAST))
+    span = Span([*figures, planted.union(others[:90])])
+    assert [weights.keys() for weights in span.leaks(LEAST)] == [planted]
+    assert not list(span.leaks(LEAST - 1))
+
+
+def test_the_oracle_agrees_with_a_trial_of_all_sets_of_persons() -> None:
+    chance, outcomes = random.Random(0), set[bool]()
+    entries = [Entry(None), *(Entry(row % 9, row) for row in range(14))]
+    for _ in range(40):
+        figures = [frozenset(chance.sample(entries, 8)) for _ in range(chance.randint(2, 7))]
+        vectors = np.array([[entry in figure for entry in entries] for figure in figures], float)
+        ranks = (
+            np.linalg.matrix_rank(vectors[:, [entry.person not in (None, *persons) for entry in entries]])
+            for persons in combinations(range(9), LEAST - 1)
+        )
+        has_leak = bool(min(ranks) < np.linalg.matrix_rank(vectors))
+        assert any(Span(figures).leaks(LEAST)) == has_leak
+        outcomes.add(has_leak)
+    assert outcomes == {True, False}
