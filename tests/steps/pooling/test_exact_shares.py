@@ -1,0 +1,99 @@
+"""The share of counts and means that are exact at three sites, among those with 20 persons or more at each site.
+
+Run with `-s` to see the shares, and the figures that are lost.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from comity.protocol.pooling.figures import Answer, Count, Sum
+from pooling_sites import open_site
+from study_patients import CATEGORIES, PATIENTS, THIN_SEX, Category, made_up_patients, random_question
+
+pytestmark = pytest.mark.slow
+
+LARGE = 20
+SITES = 3
+FURTHER = pytest.mark.thorough("test_exact_shares.py has a Table 1 with another seed")
+SEEDS = [0, *(pytest.param(seed, marks=FURTHER) for seed in range(1, 5))]
+TABLE_ONE = "DESCRIBE SELECT * FROM t GROUP BY sex"
+
+
+def large_figures(database: Any, answer: Answer) -> Iterator[tuple[Any, str]]:
+    """Each count and sum with enough persons, and the cause if it is not exact."""
+    plan = answer.plan
+    cells = {row.group: row.cells for row in answer.rows}
+    groups = [f"CAST({group.sql} AS VARCHAR)" for group in plan.groups]
+    counts = ", ".join(f"count({figure.column or '*'})" for figure in plan.figures)
+    query = f"SELECT {', '.join([*groups, f'[{counts}]'])} FROM t WHERE {plan.where or True} GROUP BY ALL"
+    for *group, persons in database.execute(query).fetchall():
+        for place, figure in enumerate(plan.figures):
+            if figure.kind in ("squares", "bins") or persons[place] < LARGE:
+                continue
+            cell = cells[tuple(group)][place]
+            is_exact = isinstance(cell, Sum) or (isinstance(cell, Count) and cell.low == cell.high)
+            cause = "" if is_exact else getattr(cell, "cause", "") or "unknown"
+            yield (figure, plan.where, plan.groups, tuple(group)), cause
+
+
+def fates(
+    folder: Path, seed: int, patients: int, questions: Sequence[str], sex: Category = CATEGORIES["sex"]
+) -> dict[Any, str]:
+    """Each figure that is large at all sites, and a cause if some site does not give it exactly."""
+    causes = defaultdict[Any, dict[int, str]](dict)
+    for place in range(SITES):
+        table = made_up_patients(SITES * seed + place, patients, sex)
+        with open_site(folder / str(place)) as site, duckdb.connect(config={"threads": 1}) as database:
+            site.offer(table, PATIENTS)
+            database.register("t", table)
+            for turn, sql in enumerate(questions):
+                answer = site.answer(sql)
+                for part in (answer, *map(answer.of_part, range(len(answer.parts)))):
+                    for figure, cause in large_figures(database, part):
+                        causes[*figure, turn][place] = cause
+    return {figure: max(at_sites.values()) for figure, at_sites in causes.items() if len(at_sites) == SITES}
+
+
+def exact_share(causes: dict[Any, str]) -> float:
+    """Also prints the share, and the lost figures by their kind and cause."""
+    kinds = Counter(figure.kind for figure, *_ in causes)
+    lost = Counter(f"{figure.kind} ({cause})" for (figure, *_), cause in causes.items() if cause)
+    share = 1 - lost.total() / len(causes)
+    print(f"\n{share:.1%} of {dict(kinds)} are exact. Lost: {dict(lost)}")  # noqa: T201
+    return share
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("patients", [300, 3_000])
+def test_a_table_1_of_twenty_columns_is_mostly_exact(tmp_path: Path, patients: int, seed: int) -> None:
+    causes = fates(tmp_path, seed, patients, [TABLE_ONE])
+    assert len(causes) > 80
+    assert exact_share(causes) >= 0.9
+
+
+@pytest.mark.xfail(
+    reason="the totals less the women and the men would leave a few patients over", raises=AssertionError
+)
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("patients", [300, pytest.param(3_000, marks=FURTHER)])
+def test_a_table_1_by_a_key_with_a_thin_group_is_mostly_exact(
+    tmp_path: Path, patients: int, seed: int
+) -> None:
+    assert exact_share(fates(tmp_path, seed, patients, [TABLE_ONE], THIN_SEX)) >= 0.9
+
+
+@FURTHER
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("patients", [300, 3_000])
+def test_some_figures_of_random_questions_are_exact(tmp_path: Path, patients: int, seed: int) -> None:
+    """The share has no goal."""
+    chance = random.Random(seed)
+    assert exact_share(fates(tmp_path, seed, patients, [random_question(chance) for _ in range(100)])) > 0
