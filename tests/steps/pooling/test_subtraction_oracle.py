@@ -195,7 +195,7 @@ def test_a_count_of_persons_does_not_make_a_changed_total_of_rows_exact(tmp_path
 
 @pytest.mark.slow
 def test_the_oracle_finds_leaks_if_answers_are_not_compared(tmp_path: Path) -> None:
-    spans = spans_after(tmp_path / "memory", 0, 40, let_go=True)
+    spans = spans_after(tmp_path / "memory", 0, 100, let_go=True)
     assert next(spans["rows"].leaks(LEAST))
 
 
