@@ -6,7 +6,7 @@ P projects onto the span of the figures. Such a sum exists exactly if P, restric
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from comity.steps.pooling.layers import Array, distinct_pairs, np, starts_of
@@ -15,6 +15,9 @@ EIGENVALUE_MAX: Final = 0.99
 """The distance to 1 is far above all errors of rounding."""
 CIRCLES: Final = (128, 1_024)
 """The rows of P whose circles are computed. The larger number is tried only if the smaller one is not enough."""
+SCALINGS: Final = 4
+"""Rounds of circles. Later ones seldom lower the bound enough."""
+_SCALE_MIN: Final = 0.01
 
 
 class _Holdings(NamedTuple):
@@ -57,7 +60,10 @@ class Isolation:
             return True
         if (diagonal[rare.atom] * rare.size).max() >= EIGENVALUE_MAX:
             return False
-        return any(self._circle_bound(rare, diagonal, projection, rows) < EIGENVALUE_MAX for rows in CIRCLES)
+        bounds = (
+            bound for rows in CIRCLES for bound in self._circle_bounds(rare, diagonal, projection, rows)
+        )
+        return any(bound < EIGENVALUE_MAX for bound in bounds)
 
     def most_exposed(self, merged: Array, diagonal: Array) -> Array:
         """The persons in rare atoms, by falling trace."""
@@ -76,10 +82,13 @@ class Isolation:
         persons, traces, _ = _traces(holdings, diagonal)
         return float(traces[persons == 0].sum() + _largest(traces[persons > 0], self._least - 1))
 
-    def _circle_bound(
+    def _circle_bounds(
         self, rare: _Holdings, diagonal: Array, projection: Callable[[Array], Array], rows: int
-    ) -> float:
-        """Gershgorin's bound on the heaviest persons. Each other person adds at most the largest other trace."""
+    ) -> Iterator[float]:
+        """Gershgorin's bounds on the heaviest persons. Each other person adds at most the largest other trace.
+
+        Any positive scale of the coordinates keeps the eigenvalues. Each round scales them up by their last circle.
+        """
         persons, traces, lengths = _traces(rare, diagonal)
         order = np.argsort(np.where(persons == 0, -np.inf, -traces), kind="stable")
         order = order[lengths[order] <= rows]
@@ -88,20 +97,31 @@ class Isolation:
         light = traces[~is_heavy & (persons > 0)].max(initial=0)
         light_without_id = traces[~is_heavy & (persons == 0)].sum()
         heavy = rare.where(np.repeat(is_heavy, lengths))
-        largest = (self._least - 1) * light
-        if len(heavy.atom):
-            by_person = np.add.reduceat(
-                abs(projection(heavy.atom)) * heavy.size, starts_of(heavy.person), axis=1
-            )
-            own_places = np.arange(len(heavy.atom)), np.repeat(np.arange(is_heavy.sum()), lengths[is_heavy])
-            has_id = heavy.person > 0
-            own = by_person[own_places] * has_id
-            without_id = by_person[:, persons[is_heavy] == 0].sum(axis=1)
-            by_person[own_places] = 0
-            others = np.pad(by_person[:, persons[is_heavy] > 0], ((0, 0), (0, 1)))
-            circles = [_largest(others, self._least - less, light) for less in (2, 1)]
-            largest = max(largest, (without_id + own + np.where(has_id, *circles)).max())
-        return float(largest + light_without_id)
+        if not len(heavy.atom) or (self._least - 1) * light + light_without_id >= EIGENVALUE_MAX:
+            return
+        entries, scale = abs(projection(heavy.atom)) * heavy.size, np.ones(len(heavy.atom))
+        for _ in range(SCALINGS):
+            circles = self._circles(heavy.person, entries * scale / scale[:, None], light)
+            yield float(circles.max() + light_without_id)
+            scale *= np.maximum(circles, _SCALE_MIN)
+
+    def _circles(self, person: Array, entries: Array, light: float) -> Array:
+        """For each row, the largest sum of its entries over any few persons that include its own."""
+        starts = starts_of(person)
+        by_person = np.add.reduceat(entries, starts, axis=1)
+        own_places = (
+            np.arange(len(person)),
+            np.repeat(np.arange(len(starts)), np.diff(starts, append=len(person))),
+        )
+        circles = by_person[own_places]
+        by_person[own_places] = 0
+        is_without_id = person == 0
+        if is_without_id.any():
+            circles += by_person[:, 0]
+            by_person[:, 0] = 0
+        circles[is_without_id] += _largest(by_person[is_without_id], self._least - 1, light)
+        circles[~is_without_id] += _largest(by_person[~is_without_id], self._least - 2, light)
+        return circles
 
 
 def _traces(holdings: _Holdings, diagonal: Array) -> tuple[Array, Array, Array]:

@@ -60,8 +60,14 @@ class Checker:
 
     def settle(self, claims: Sequence[Claim]) -> None:
         """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
-        kinds = dict.fromkeys([GROUPS, *(basis.kind for claim in claims for basis in claim.bases)])
-        totals = {kind: self._test(kind, claims) for kind in kinds}
+        kinds = dict.fromkeys(basis.kind for claim in claims for basis in claim.bases)
+        totals = {GROUPS: self._test(GROUPS, claims, with_total=not self._let_go)}
+        # The total of any other span has the total of the rows as its group.
+        totals |= {
+            kind: self._test(kind, claims, with_total=bool(totals[GROUPS]))
+            for kind in kinds
+            if kind != GROUPS
+        }
         for kind, total in totals.items():
             self._entry.layers.extend([*total, *self._exact_layers(kind, claims).values()])
 
@@ -75,14 +81,14 @@ class Checker:
         self._entry.layers.append(replace(layer, ranges=ranges))
         return ranges
 
-    def _test(self, kind: Kind, claims: Sequence[Claim]) -> list[Layer]:
+    def _test(self, kind: Kind, claims: Sequence[Claim], *, with_total: bool) -> list[Layer]:
         """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
         layers = self._exact_layers(kind, claims)
         if not layers:
             return []
         basis = next(basis for claim in claims for basis in claim.bases if basis.kind == kind)
         total = self._layer(
-            Basis(kind, basis.total, basis.total, basis.amounts), np.array([False, not self._let_go])
+            Basis(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
         )
         # If the total is asked for, it stands only once.
         tried = {basis.total: total} | layers

@@ -56,6 +56,13 @@ def test_the_total_and_then_women_and_men_do_not_reveal_a_new_patient(site):
     assert site.ask("sum(x), count(x), median(x)", "sex = 'male'") == ["earlier", "50 to 55", "earlier"]
 
 
+def test_a_total_of_persons_that_nobody_asked_for_does_not_free_the_total_of_rows(site):
+    assert site.ask(ROWS) == ["104"]
+    site.offer(people(105, id=[f"patient{n % 104}" for n in range(105)]), TERMS)
+    site.ask("count(DISTINCT id)", "sex = 'male'")
+    assert site.ask(ROWS) == ["105 to 108"]
+
+
 def test_a_chain_of_many_answers_is_stopped_at_its_last_link(site):
     for start in range(0, 50, 10):
         assert is_exact(site.ask("sum(x)", f"n BETWEEN {start} AND {start + 9}"))
