@@ -17,6 +17,7 @@ from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.span_cache import Spans
 from comity.steps.pooling.spans import Verdict
 
+_SIMILAR: Final = 1.5
 _FIRST: Final = 2**62
 """The precedence of a table's total."""
 
@@ -92,7 +93,7 @@ class Checker:
         )
         # If the total is asked for, it stands only once.
         tried = {basis.total: total} | layers
-        precedence = [np.full(2, _FIRST), *(cells.persons for cells in list(tried)[1:])]
+        precedence = [np.full(2, _FIRST), *(_precedence(cells, claims) for cells in list(tried)[1:])]
 
         def spans(*, is_fresh: bool) -> Spans:
             return Spans(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
@@ -144,6 +145,15 @@ class Checker:
         name = hashlib.sha256(array).digest()
         self._entry.arrays[name] = array
         return name
+
+
+def _precedence(cells: Cells, claims: Sequence[Claim]) -> Array:
+    """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
+    persons = cells.persons
+    if not any(claim.bases[0].cells is cells for claim in claims if claim.bases[-1].amounts):
+        return persons
+    is_similar = persons <= _SIMILAR * persons[persons > 0].min()
+    return np.where(is_similar, persons[is_similar].max(), persons)
 
 
 def _cause(verdict: int, without_earlier_answers: int) -> Cause:

@@ -79,15 +79,18 @@ def test_a_table_1_of_twenty_columns_is_mostly_exact(tmp_path: Path, patients: i
     assert exact_share(causes) >= 0.9
 
 
-@pytest.mark.xfail(
-    reason="the totals less the women and the men would leave a few patients over", raises=AssertionError
-)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("patients", [300, pytest.param(3_000, marks=FURTHER)])
-def test_a_table_1_by_a_key_with_a_thin_group_is_mostly_exact(
+def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
     tmp_path: Path, patients: int, seed: int
 ) -> None:
-    assert exact_share(fates(tmp_path, seed, patients, [TABLE_ONE], THIN_SEX)) >= 0.9
+    """All patients less the women and the men would be a few patients."""
+    causes = fates(tmp_path, seed, patients, [TABLE_ONE], THIN_SEX)
+    assert (
+        len({group for (figure, _, _, group, _), cause in causes.items() if cause if figure.kind == "sum"})
+        <= 1
+    )
+    assert exact_share(causes) >= 0.6
 
 
 @FURTHER

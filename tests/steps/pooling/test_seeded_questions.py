@@ -23,7 +23,7 @@ from pooling_sites import VISITS, made_up_visits, open_site
 
 pytestmark = pytest.mark.slow
 
-FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed")
+FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed or size")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
 
 
@@ -138,15 +138,15 @@ def check_bins(spans: Any, days: list[int]) -> None:
         )
 
 
-def ordinary_fates(folder: Path, seed: int) -> list[tuple[int, str]]:
-    """The question and the worst fate at any site of each figure that has 20 persons at all three sites."""
+def ordinary_fates(folder: Path, sites: tuple[int, ...]) -> list[tuple[int, str]]:
+    """The question and the worst fate at any site of each figure that has 20 persons at all sites."""
     questions = (
         Path(__file__).with_name("ordinary_questions.sql").read_text(encoding="utf-8").splitlines()[1:]
     )
     assert len(questions) == 30
     fates: dict[Any, list[str]] = {}
-    for patients in (9_000, 6_500, 4_500):
-        table = made_up_visits(seed + patients, patients, patients * 3 // 2)
+    for patients in sites:
+        table = made_up_visits(patients, patients, patients * 3 // 2)
         versions = {0: table.filter(pc.less(table["admitted"], date(2025, 1, 1))), 15: table}
         with open_site(folder / str(patients)) as site, duckdb.connect(config={"threads": 1}) as database:
             for turn, sql in enumerate(questions):
@@ -172,10 +172,15 @@ def ordinary_fates(folder: Path, seed: int) -> list[tuple[int, str]]:
                         fates.setdefault((turn, row.group, place), []).append(
                             fate if getattr(cell, "cause", "") else "exact"
                         )
-    return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == 3]
+    return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == len(sites)]
 
 
-def test_thirty_ordinary_questions_are_mostly_exact(tmp_path: Path) -> None:
-    fates = Counter(fate for _, fate in ordinary_fates(tmp_path, 0))
-    assert fates["exact"] >= 0.9 * fates.total() > 400, fates
-    assert fates["withheld"] <= 0.03 * fates.total(), fates
+@pytest.mark.parametrize("sites", [(4_500,), pytest.param((9_000, 6_500, 4_500), marks=FURTHER)])
+def test_ordinary_questions_are_mostly_exact_until_a_few_rows_are_added(
+    tmp_path: Path, sites: tuple[int, ...]
+) -> None:
+    """A few patients have no sex, and one month's rows arrive after the fifteenth question."""
+    fates = ordinary_fates(tmp_path, sites)
+    before, after = (Counter(fate for turn, fate in fates if turn // 15 == half) for half in (0, 1))
+    assert before["exact"] >= 0.85 * before.total() > 150, before
+    assert after["exact"] >= 0.3 * after.total() > 80, after

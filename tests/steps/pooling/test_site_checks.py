@@ -81,7 +81,7 @@ def test_a_range_never_states_one_number(site: Site) -> None:
 @pytest.mark.slow
 def test_many_rows_of_one_person_are_a_small_group(site: Site) -> None:
     site.offer(people(id=[min(n, 60) for n in range(104)]), TERMS)
-    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["60 to 65", "104"]
+    assert site.ask(ROWS, "n < 60") + site.ask(ROWS) == ["5 to 103", "104"]
 
 
 def test_rows_and_persons_are_figures_of_different_kinds(site: Site) -> None:
