@@ -1,6 +1,6 @@
 """The entry point of `comity`. It escapes characters that the encoding of the output lacks.
 
-`app` puts the command together from a folder for each subject.
+`assembly` puts the command together from a folder for each subject.
 A module has the name of its command: `comity node backup` is in `node.py`, or in a `node_*.py` beside it.
 """
 
@@ -15,9 +15,11 @@ def main() -> None:
     # The objects that imports make stay. Python would look through them for garbage again and again.
     gc.set_threshold(500_000, 20, 20)
     write_any_character(sys.stdout)
-    from comity.node.cli.app import app
+    from comity.node.cli.assembly import FOLDERS, assembled
     from comity.node.cli.terminal.commands import skip_unnamed
 
+    # Help, and the hints for a wrong word, need all commands.
+    app = assembled([name for name in sys.argv[1:2] if name in FOLDERS] or FOLDERS)
     skip_unnamed(app, sys.argv[1:])
     app()
 

@@ -1,0 +1,94 @@
+"""Puts `comity` together from the modules of its commands, with its own help text, `--version` and `--help-all`.
+
+A command line loads only the command that it names. A command imports the packages of a node when it runs.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from collections.abc import Collection
+from typing import Annotated, Final
+
+import typer
+
+from comity import __version__
+from comity.node.cli.terminal.commands import HELP_ALL, Commands
+
+_BY_FOLDER: Final = {
+    "authority": "agent credential key mcp",
+    "decisions": "approve cause code decision intent ticket waiting why",
+    "membership": "coalition",
+    "operating": "config init node page renew worker",
+    "provenance": "audit invalidate lineage usage uses verification verify withheld",
+    "rules": "audit-mode evidence owner-policy policy record reference release taxonomy transition waive",
+    "running": "adopt dev exec launch offer pool preview share",
+}
+FOLDERS: Final = {name: folder for folder, names in _BY_FOLDER.items() for name in names.split()}
+"""The folder of each command. Its module has the command's name."""
+_FURTHER_MODULES: Final = {
+    "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
+    "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
+    "key": ("key_sharing", "key_sealing"),
+}
+"""Modules with further commands of a group, in the order of its help."""
+
+
+def assembled(names: Collection[str]) -> typer.Typer:
+    """`comity` with some of its commands."""
+    app = typer.Typer(
+        name="comity",
+        cls=Commands,
+        help="Govern data pipelines under signed rules, alone or with partners.",
+        epilog="Start with [cyan]comity init clinic.example[/cyan] in your project: see docs/quickstart.md.\n\n"
+        "To join or found a coalition instead, start with [cyan]comity node init[/cyan].\n\n"
+        "[cyan]comity --help-all[/cyan] lists more commands.\n\n"
+        "Every command has [cyan]--json[/cyan], and [cyan]--help[/cyan] with examples.",
+        no_args_is_help=True,
+        rich_markup_mode="rich",
+        add_completion=False,
+        pretty_exceptions_enable=False,
+    )
+    app.callback()(_options)
+    for name in names:
+        app.add_typer(_command(name))
+    if "audit-mode" in names:
+        app.add_typer(_command("audit-mode"), name="observe")
+    return app
+
+
+@functools.cache
+def _command(name: str) -> typer.Typer:
+    modules = (name.replace("-", "_"), *_FURTHER_MODULES.get(name, ()))
+    apps: list[typer.Typer] = [
+        importlib.import_module(f"comity.node.cli.{FOLDERS[name]}.{module}").app for module in modules
+    ]
+    for further in apps[1:]:
+        apps[0].add_typer(further)
+    return apps[0]
+
+
+def _print_all(context: typer.Context, value: bool) -> None:  # noqa: FBT001  Typer calls it so
+    if value:
+        context.meta[HELP_ALL] = True
+        typer.echo(context.get_help())
+        raise typer.Exit
+
+
+def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
+    if value:
+        typer.echo(__version__)
+        raise typer.Exit
+
+
+def _options(
+    *,
+    version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
+    ] = False,
+    help_all: Annotated[
+        bool, typer.Option("--help-all", callback=_print_all, is_eager=True, help="List all commands.")
+    ] = False,
+) -> None:
+    """Options of `comity` itself."""
+    del version, help_all  # their callbacks have printed the answers
