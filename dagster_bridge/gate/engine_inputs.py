@@ -22,7 +22,7 @@ from comity.dagster_bridge.gate.output_stores import BindsContent
 from comity.node.client import NodeError, ReadAnswer, ReadForm, TermForm
 from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import is_whole
+from comity.protocol.writing.spelling import has_member
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, missing, refusing, unanswered
 from comity.steps.engines.connections import PartitionFilter, Target, opened
@@ -133,7 +133,7 @@ class EngineInput:
                 del self.recorded[partition]
                 content = loaded_content(frame)
                 self.course.read(
-                    KeptInput(self.name, {partition: content}.__getitem__, is_whole(self.name)), partition
+                    KeptInput(self.name, {partition: content}.__getitem__, has_member(self.name)), partition
                 )
 
     def load(self, manager: Any, loading: dg.InputContext) -> object:
@@ -192,7 +192,7 @@ class EngineInput:
 
             for partition, media_type in self.recorded.items():
                 try:
-                    self.course.read(KeptInput(name, content, partners=is_whole(name)), partition)
+                    self.course.read(KeptInput(name, content, partners=has_member(name)), partition)
                 except FileMissingError as exc:
                     # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
                     if is_in_engine(media_type):

@@ -1,4 +1,4 @@
-"""Escapes special characters in names of assets and columns for records, restores them, and completes typed patterns.
+"""Parses the names and patterns of assets (`AssetName`), and escapes the names of assets and columns for records.
 
 Records name assets in ASCII, so that no two names look alike, and columns without invisible characters. Any other
 character is escaped, and `assets_as_written` and `column_as_written` restore it. Every name that a record can hold
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from typing import Final
 
 import msgspec
@@ -27,6 +27,77 @@ _ESCAPED_CHARACTER: Final = re.compile(r"_x([0-9A-F]{4})_")
 _NOT_IN_TERMS: Final = re.compile(r"[^!#-'*+\--:<>-\[\]-~\U00010000-\U0010FFFF]|\A-?[0-9](?=[0-9]*\Z)")
 """Characters that a rule cannot have in the value of a term. A value of digits alone would be a number."""
 _VOWEL_SOUND: Final = re.compile(r"[aio]|e(?!u)|u(?![a-z][aeiou]|[iu])", re.IGNORECASE)
+
+
+class AssetName(msgspec.Struct, frozen=True):
+    """The name of an asset, or a pattern of assets. Both fields are escaped as in records.
+
+    Attributes:
+        member: the domain of the writer, `*` in a pattern for every member, or empty if the name has none.
+        path: the rest of the name, such as `study/released`.
+    """
+
+    member: str
+    path: str
+
+    @classmethod
+    def of_id(cls, asset: str) -> AssetName:
+        """Parse an id or a pattern from a record. The first part is the member, also if no path follows."""
+        member, _, path = asset.partition("/")
+        return cls(member, path)
+
+    @classmethod
+    def typed(cls, text: str, own: str = "", domains: Container[str] | None = None) -> AssetName:
+        """Parse a name as people write it. It belongs to `own`, unless it has a member (`has_member`)."""
+        spelled = asset_spelled(text)
+        return cls.of_id(spelled) if has_member(text, domains) else cls(own, spelled)
+
+    @classmethod
+    def typed_pattern(cls, text: str, own: str, domains: Collection[str] = ()) -> AssetName:
+        """Parse a pattern as people write it. `*` and `own` count as members, beside the known `domains`."""
+        spelled = pattern_spelled(text)
+        if has_member(text, ("*", own, *domains)) or (not domains and has_member(text)):
+            return cls.of_id(spelled)
+        return cls(own, spelled)
+
+    @property
+    def id(self) -> str:
+        """The name as records hold it. Without a member, this is the path."""
+        return f"{self.member}/{self.path}" if self.member else self.path
+
+    @property
+    def parts(self) -> tuple[str, ...]:
+        """The parts of the path."""
+        return parts_of(self.path)
+
+    @property
+    def written_path(self) -> str:
+        """The path as people wrote it."""
+        return assets_as_written(self.path)
+
+    @property
+    def written_parts(self) -> tuple[str, ...]:
+        """The parts of the path as people wrote them."""
+        return parts_of(self.written_path)
+
+    def without(self, own: str) -> str:
+        """The path of an asset of `own`, and the id of any other asset."""
+        return self.path if self.member == own else self.id
+
+    def as_written(self, own: str = "") -> str:
+        """The name as people at `own` write it: without their own member, and without escapes."""
+        return assets_as_written(self.without(own))
+
+
+def has_member(text: str, domains: Container[str] | None = None) -> bool:
+    """Whether a name begins with a member: one of `domains`, or any part with a dot if the domains are not known."""
+    first, slash, _ = text.partition("/")
+    return bool(slash) and ("." in first if domains is None else first in domains)
+
+
+def parts_of(name: str) -> tuple[str, ...]:
+    """The parts of a name or a pattern in any form, with the member if it has one. No part is escaped or restored."""
+    return tuple(name.split("/"))
 
 
 def asset_spelled(name: str) -> str:
@@ -59,13 +130,12 @@ def whole_pattern(
     """
     if of_everybody and pattern == "**":
         return "*/**"
-    first, slash, _ = pattern.partition("/")
-    if not slash and first in domains:
+    if pattern in domains:
         raise ConfigError(f"{pattern} is a member: write '{pattern}/**' for all of its assets")
-    is_whole = slash and (first in ("*", member, *domains) or (not domains and "." in first))
-    spelled = pattern_spelled(pattern)
+    name = AssetName.typed_pattern(pattern, member, domains)
     try:
-        return msgspec.convert(spelled if is_whole else f"{member}/{spelled}", AssetPattern)
+        # Unlike `name.id`, this is refused if the member is empty.
+        return msgspec.convert(f"{name.member}/{name.path}", AssetPattern)
     except msgspec.ValidationError as exc:
         raise ConfigError(
             f"{pattern!r:.80} is not a pattern of assets: write 'released', 'reports/*' for one level, "
@@ -116,9 +186,3 @@ def column_as_written(name: str) -> str:
 def with_article(noun: str) -> str:
     """A name after its indefinite article: `an officer`, `a user`, `a DataFrame`."""
     return f"an {noun}" if _VOWEL_SOUND.match(noun) else f"a {noun}"
-
-
-def is_whole(asset: str) -> bool:
-    """Whether an asset is named with the member that writes it."""
-    first, slash, _ = asset.partition("/")
-    return bool(slash) and "." in first

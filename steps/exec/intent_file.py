@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import is_whole
+from comity.protocol.writing.spelling import has_member
 from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
 from comity.steps.storage.disk.local_paths import local_path, require_room
@@ -76,7 +76,7 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def partners(self) -> bool:
         """Whether a partner made the input. An own asset is named without a member."""
-        return is_whole(self.asset)
+        return has_member(self.asset)
 
 
 class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

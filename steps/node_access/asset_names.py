@@ -17,7 +17,7 @@ import msgspec
 
 from comity.node.client import TermForm
 from comity.protocol.writing.identifiers import AssetId
-from comity.protocol.writing.spelling import asset_spelled, is_whole
+from comity.protocol.writing.spelling import asset_spelled, has_member
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
 from comity.steps.storage.port import words_of
@@ -30,7 +30,7 @@ _SOMEBODY: Final = "a.example"
 def name_problem(asset: str, governed: GovernedAssets | None) -> str:
     """Why a name is no asset's, or differs only in capitals from one that policy covers; empty if it is right."""
     try:
-        msgspec.convert(asset_spelled(asset if is_whole(asset) else f"{_SOMEBODY}/{asset}"), AssetId)
+        msgspec.convert(asset_spelled(asset if has_member(asset) else f"{_SOMEBODY}/{asset}"), AssetId)
     except msgspec.ValidationError:
         return (
             f"{asset[:_SHOWN_MAX]!r} is not the name of an asset: write an own asset as 'released' or"
@@ -83,7 +83,7 @@ def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | Non
             message=f"{asset} is another organization's asset: only {asset.partition('/')[0]} writes it",
         )
         for asset in outputs
-        if is_whole(asset) and asset.partition("/")[0] not in _own_members(governed)
+        if has_member(asset) and asset.partition("/")[0] not in _own_members(governed)
     ]
 
 

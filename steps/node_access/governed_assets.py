@@ -21,7 +21,7 @@ from comity.node.client.audit_mode_file import EVERYTHING, Observed, read_observ
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import asset_spelled, is_whole
+from comity.protocol.writing.spelling import asset_spelled, has_member
 from comity.steps.node_access.node_place import NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 
@@ -69,7 +69,7 @@ class GovernedAssets:
         return bool(assets) and all(map(self._observes, assets))
 
     def _observes(self, asset: str) -> bool:
-        return self.observed.covers(asset if is_whole(asset) else f"{self.member}/{asset}")
+        return self.observed.covers(asset if has_member(asset) else f"{self.member}/{asset}")
 
 
 def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:

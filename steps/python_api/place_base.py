@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_spelled, is_whole, with_article
+from comity.protocol.writing.spelling import asset_spelled, has_member, with_article
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
 from comity.steps.course.versions import NewVersion
@@ -33,7 +33,7 @@ class Place(ABC):
 
     def __init__(self, asset: Asset) -> None:
         self.asset, self.name = asset, asset_spelled(asset.name)
-        self.is_partners = is_whole(asset.name)
+        self.is_partners = has_member(asset.name)
 
     @property
     def store(self) -> Store | None:

@@ -14,7 +14,7 @@ from typing import Any
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import is_whole
+from comity.protocol.writing.spelling import has_member
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.staged_output import StagedOutput
@@ -330,7 +330,7 @@ def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Pl
 
 def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
     """The place of an input. A local node has records only of its own results, and never reads partners' data."""
-    if is_whole(asset.name):
+    if has_member(asset.name):
         samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
         sample = next((file for file in samples if file.is_file()), None)
         if sample is None:

@@ -1,0 +1,72 @@
+"""The type for the names and patterns of assets."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetName, asset_spelled, has_member, whole_pattern
+
+OWN, PARTNER = "north.example", "south.example"
+CASES = asset_spelled("Fälle")
+
+
+def test_an_id_gives_every_form_of_the_name() -> None:
+    name = AssetName.of_id(f"{OWN}/study/{CASES}")
+    assert (name.member, name.path, name.id) == (OWN, f"study/{CASES}", f"{OWN}/study/{CASES}")
+    assert (name.parts, name.written_parts) == (("study", CASES), ("study", "Fälle"))
+    assert (name.without(OWN), name.without(PARTNER)) == (name.path, name.id)
+    assert name.as_written(OWN) == name.written_path == "study/Fälle"
+    assert name.as_written(PARTNER) == name.as_written() == f"{OWN}/study/Fälle"
+    assert {name} == {AssetName.typed("study/Fälle", OWN)}
+
+
+def test_an_id_without_a_slash_is_a_member() -> None:
+    assert AssetName.of_id(OWN) == AssetName(OWN, "")
+
+
+@pytest.mark.parametrize(
+    ("text", "domains", "expected"),
+    [
+        ("released", None, False),
+        (PARTNER, None, False),
+        (PARTNER, {PARTNER}, False),
+        ("study/v1.0", None, False),
+        ("v1.0/released", None, True),
+        ("v1.0/released", {PARTNER}, False),
+        (f"{PARTNER}/released", {PARTNER}, True),
+        (f"{PARTNER}/released", set[str](), False),
+        ("south/released", {"south"}, True),
+        ("/released", None, False),
+    ],
+)
+def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
+    text: str, domains: set[str] | None, expected: bool
+) -> None:
+    assert has_member(text, domains) == expected
+    assert AssetName.typed(text, OWN, domains).id == (text if expected else f"{OWN}/{text}")
+    assert AssetName.typed(text, domains=domains).id == text
+
+
+@pytest.mark.parametrize(
+    ("text", "domains", "expected"),
+    [
+        ("**", (), f"{OWN}/**"),
+        ("*/Fälle/*", (PARTNER,), f"*/{CASES}/*"),
+        (f"{OWN}/*", (PARTNER,), f"{OWN}/*"),
+        ("v1.0/*", (), "v1.0/*"),
+        ("v1.0/*", (PARTNER,), f"{OWN}/v1.0/*"),
+    ],
+)
+def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...], expected: str) -> None:
+    assert AssetName.typed_pattern(text, OWN, domains).id == expected
+    assert whole_pattern(text, member=OWN, domains=domains) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "member"),
+    [("monthly*", OWN), (f"{PARTNER}/", OWN), ("", OWN), ("fä.x/y", OWN), ("released", "")],
+)
+def test_an_invalid_pattern_is_refused(text: str, member: str) -> None:
+    with pytest.raises(ConfigError, match="is not a pattern"):
+        whole_pattern(text, member=member)
