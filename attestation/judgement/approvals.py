@@ -70,7 +70,20 @@ def _approver(
     The chain must be valid at t, may not share a subject or key with the requester's, and must allow `approve` for
     every asset of the intent, in its realm and for its purpose.
     """
-    if record.header.outcome != "approved" or record.role != "subject" or record.authority is None:
+    if record.header.outcome != "approved":
+        return "not_an_approval"
+    credential = approving_credential(record, intent, t)
+    if isinstance(credential, str):
+        return credential
+    chain = approving_chain(credential, intent, requester, relied, epoch, taxonomy, t)
+    return chain.cause.code if isinstance(chain, Finding) else chain
+
+
+def approving_credential(
+    record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int
+) -> bytes | str:
+    """The id of the credential under which a person has answered an intent, or why the answer does not count at t."""
+    if record.role != "subject" or record.authority is None:
         return "not_an_approval"
     if intent.id not in record.header.subject:
         return "another_intent"
@@ -78,8 +91,7 @@ def _approver(
         return "shown_something_else"
     if record.body.not_after and t >= record.body.not_after:
         return "expired"
-    chain = approving_chain(record.authority, intent, requester, relied, epoch, taxonomy, t)
-    return chain.cause.code if isinstance(chain, Finding) else chain
+    return record.authority
 
 
 def approving_chain(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from comity.attestation.authority.credentials import Chain, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.authority.signing import key_id
-from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain
+from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain, approving_credential
 from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.machines.tracked_intent import ENDED
 from comity.attestation.policy.engine import classes_above
@@ -307,17 +307,13 @@ def why_not_counted(
     An approval is also `withdrawn` if a credential in the approver's chain was revoked or suspended.
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
-    body = record.body
     links = chain_of(record.authority, core.holdings)
     if state_of(core, record) or any(state_of(core, link) for link in links):
         return "withdrawn"
-    if body.not_after and (t or core.clock.now()) >= body.not_after:
-        return "expired"
-    if body.shown != intent.header.body.digest:
-        return "shown_something_else"
-    if record.authority is None or record.role != "subject":
-        return "not_an_approval"
-    chain = _approver_chain(core, intent, record.authority, t)
+    credential = approving_credential(record, intent, t or core.clock.now())
+    if isinstance(credential, str):
+        return credential
+    chain = _approver_chain(core, intent, credential, t)
     return "" if isinstance(chain, Chain) else chain
 
 
