@@ -286,8 +286,9 @@ async def carry(service: Service) -> None:
                 for below in lower
             }
         waiting = await service.call(_waiting_intents, core) if is_called else []
-        for collector in collectors.values() if not core.is_set_back else ():
-            await service.unharmed("this node", partial(collector.go_on, is_called=is_called))
+        if not core.is_set_back:
+            for collector in collectors.values():
+                await service.unharmed("this node", partial(collector.go_on, is_called=is_called))
         for intent in waiting:
             await service.call(_ask_first_time, core, intent)
         with trio.move_on_after(LOOK_EVERY_S):

@@ -169,7 +169,7 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
         "the request was used already: sign a new one": bool(core.store.holds([record.id])),
         f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
     }
-    for problem in (words for words, holds in problems.items() if holds):
+    if problem := next((words for words, holds in problems.items() if holds), ""):
         raise Refused("look_refused", problem, 409)
     try:
         return clear(request)

@@ -184,7 +184,7 @@ def require_usable(core: CoalitionCore, table: Table) -> None:
         ),
         "its record names no columns": not all(content.columns for content in contents),
     }
-    for problem in (words for words, holds in problems.items() if holds):
+    if problem := next((words for words, holds in problems.items() if holds), ""):
         raise Refused("table_unusable", f"{name} cannot be queried: {problem}")
 
 
@@ -291,8 +291,9 @@ def asset_to_make(agent: Agent, name: str) -> str:
         raise Refused(
             "asset_wrong", f"you may not make {name!r:.80}", 403, "`assets` lists what you may make"
         )
-    table = versions_of(agent, asset)
-    for holder, version in table.records() if table is not None else ():
+    if (table := versions_of(agent, asset)) is None:
+        return asset
+    for holder, version in table.records():
         intent = holder.holdings.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
             raise Refused("asset_wrong", f"another program makes {name}", 409, "choose another name")

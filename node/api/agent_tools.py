@@ -173,7 +173,9 @@ class _Call(PermittedCall):
                 for table in shown
             ],
             cut=cut,
-            message="there are more tables: call again with `after`, or choose some with `containing`" * cut,
+            message="there are more tables: call again with `after`, or choose some with `containing`"
+            if cut
+            else "",
             may_make=[
                 pattern.removeprefix(f"{member}/")
                 for pattern in read_and_write_patterns(member, agent.patterns())[1]

@@ -113,8 +113,9 @@ class ShareService:
     async def _settle_all(self, service: Service) -> None:
         await self.remove_unshared(service)
         has_shares = any(other.core.shares for other in service.all())
-        for asset in await service.call(_shared_assets, service.core) if has_shares else ():
-            await self.settle_asset(service, asset)
+        if has_shares:
+            for asset in await service.call(_shared_assets, service.core):
+                await self.settle_asset(service, asset)
 
     async def _settle_reported(self, service: Service) -> None:
         while any(other.core.reported for other in service.all()):

@@ -100,8 +100,9 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     version counts, or the sidecar beside the bytes.
     """
     core = service.core
-    for coalition in service.all() if not form.intent else ():
-        await fetch_heads(coalition, await service.call(_read_slots, coalition.core, form))
+    if not form.intent:
+        for coalition in service.all():
+            await fetch_heads(coalition, await service.call(_read_slots, coalition.core, form))
     answer = await service.call(reads.read, core, form)
     hint = "" if answer.admitted else audit_mode_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:

@@ -31,10 +31,11 @@ class OldVersions:
                 self._made[version] = row.asset, row.member
                 # A fetch leaves no copy that the writer could delete.
                 if GAVE_TABLE not in row.own_word:
-                    self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
+                    self._did[f"{row.outcome}_copy" if row.recipient else row.outcome].add(version)
                 if row.outcome == "deleted" and row.recipient and FOUND_NO_FILE not in row.text:
                     self._did["copied_copy"].add(version)
-                self._had[version].update([row.recipient] * (row.outcome == "copied"))
+                if row.outcome == "copied":
+                    self._had[version].add(row.recipient)
 
     def lines(self) -> list[tuple[str, str, str, str, str]]:
         """For each asset: its name, the number of versions, who had them, and the deletions of copies and own files."""
@@ -47,6 +48,6 @@ class OldVersions:
             copied = versions & self._did["copied_copy"]
             gone, own = copied & self._did["deleted_copy"], len(versions & self._did["deleted"])
             copies = f"{len(gone)} of {len(copied)}" if copied else "none known"
-            files = f"{own} of {len(versions)}" + f", says {writer}" * bool(own)
+            files = f"{own} of {len(versions)}, says {writer}" if own else f"0 of {len(versions)}"
             table.append((asset, str(len(versions)), ", ".join(had), copies, files))
         return table

@@ -1,4 +1,4 @@
-"""The rows of a statement with `v` = 1, which release 19b90f8f wrote. They are only checked, and never written.
+"""The rows of a statement with `v` = 1, which version 0.2.0 wrote. They are only checked, and never written.
 
 That form has one row for each asset of a request: its last permit, with the versions of all permits. A node could
 choose it to hide a row, so the check also names the rows that the same records give today.

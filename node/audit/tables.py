@@ -61,16 +61,18 @@ def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             name, value = _rule_name(record.header.kind, record.header.body.digest), plain(record.body)
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
-            for entry in value["assets"] if record.header.kind == "policy" else ():
-                # Reports of earlier releases are compared with this text, and their entries lack this key.
-                if not entry["column_classes"]:
-                    del entry["column_classes"]
-            for entry in value["releases"] if record.header.kind == "policy" else ():
-                if not entry["each_version"]:
-                    del entry["each_version"]
-            for terms in value["tables"] if record.header.kind == "policy" else ():
-                for column in (column for column in terms["columns"] if not column["cutoffs"]):
-                    del column["cutoffs"]
+            if record.header.kind == "policy":
+                # Reports of earlier releases are compared with this text, and their entries lack these keys.
+                columns = [column for terms in value["tables"] for column in terms["columns"]]
+                newer = {
+                    "column_classes": value["assets"],
+                    "each_version": value["releases"],
+                    "cutoffs": columns,
+                }
+                for key, entries in newer.items():
+                    for entry in entries:
+                        if not entry[key]:
+                            del entry[key]
             optional = ("closed", "column_classes", "recognises", "sealed", "tables")
             value = {key: part for key, part in value.items() if part or key not in optional}
             value |= {"published_by": record.header.member} if record.header.kind == "owner_policy" else {}

@@ -105,8 +105,8 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
     """
     if not {LINES, CSV} <= statement.files.keys():
         raise wrong(f"the statement lists no {LINES} or no {CSV}")
-    for name in sorted(statement.files.keys() - {LINES, CSV, ROOTS}):
-        raise wrong(f"the statement is about usage, and lists {name}")
+    if others := statement.files.keys() - {LINES, CSV, ROOTS}:
+        raise wrong(f"the statement is about usage, and lists {min(others)}")
     with (folder / LINES).open("rb") as file:
         lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
     named = [version for line in lines for version, _ in line.records]

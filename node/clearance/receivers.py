@@ -160,7 +160,9 @@ def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
     """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
-    for core, result, reader, lacks in request.lacks if request.results else ():
+    if not request.results:
+        return
+    for core, result, reader, lacks in request.lacks:
         for answer, classes in copy_answers(
             core.holdings, governance_in(core), result, reader, core.clock.now()
         ):
@@ -187,7 +189,9 @@ def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
         if not _times_copied(core, result, request.receiver):
             text = f"this version was not copied to {request.receiver}"
             yield UnmetCondition(TermForm("copy_not_approved", message=text), core, result.body.asset)
-    for lack in request.lacks if request.results else ():
+    if not request.results:
+        return
+    for lack in request.lacks:
         unapproved = _version_needs(lack.lacking)
         if unapproved and not _was_approved_when_copied(lack):
             for cause in copy_lacks(lack.made.body.asset, lack.reader, unapproved):

@@ -143,8 +143,10 @@ def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
     if len(set(names)) != len(names):
         raise ConfigError("two policies have the same name: change `name` in one of them")
     tables = [terms.name for entry in policies for terms in entry.policy.tables]
-    for name in (name for name in tables if tables.count(name) > 1):
-        raise ConfigError(f"two policies describe the table {name}: remove its [[tables]] from one of them")
+    if twice := [name for name in tables if tables.count(name) > 1]:
+        raise ConfigError(
+            f"two policies describe the table {twice[0]}: remove its [[tables]] from one of them"
+        )
     return tuple(digest_of(entry.policy) for entry in policies)
 
 

@@ -201,7 +201,7 @@ class Proposal:
         names = self.named(listed)
         named = f"column_classes = {{ personal = [{', '.join(map(quote, names))}] }}\n"
         data_class = "outgoing" if self.is_outgoing else "internal"
-        return comments + _entry(self.table.asset, data_class) + named * bool(names)
+        return comments + _entry(self.table.asset, data_class) + (named if names else "")
 
     def _comments(self) -> Iterator[str]:
         if self.leaves:
@@ -267,8 +267,9 @@ def _trace_to_exports(proposals: Sequence[Proposal]) -> list[Proposal]:
         arriving[export.table.asset] = tuple(dict.fromkeys(names))
         above = _ancestors(export, by_asset)
         # Without a renaming that Comity can follow, the names in the entry of the export do the same.
-        for source in above if any(ancestor.table.traced for ancestor in above) else ():
-            reaches[source.table.asset] += [export.table.asset] * bool(source.personal)
+        if any(ancestor.table.traced for ancestor in above):
+            for source in above:
+                reaches[source.table.asset] += [export.table.asset] if source.personal else []
     return [
         replace(proposal, arriving=arriving.get(asset, ()), reaches=tuple(reaches[asset]))
         for asset, proposal in by_asset.items()
@@ -349,7 +350,7 @@ def _entries(notable: Sequence[Proposal], written: Collection[str], read: Collec
     last = len(entries)
     entries += [_entry(path) for path in others if path not in named]
     if len(entries) > ENTRIES_MAX:
-        left, kept = len(entries) - ENTRIES_MAX, entries[last - 1 : last] * (last > ENTRIES_MAX)
+        left, kept = len(entries) - ENTRIES_MAX, [entries[last - 1]] if last > ENTRIES_MAX else []
         entries[ENTRIES_MAX - len(kept) :] = [
             *kept,
             f"# {left} more assets have no entry, because a policy cannot hold more.\n",

@@ -194,7 +194,9 @@ def _member_warnings(
 ) -> Iterator[FileWarning]:
     for name in named:
         if name not in members:
-            only = ", so it gets only data that cross into one of its coalitions" * ("recipients" in key)
+            only = (
+                ", so it gets only data that cross into one of its coalitions" if "recipients" in key else ""
+            )
             yield warning_at(
                 document, key, "unknown_member", f"no member is {name}{only}", nearest(name, members)
             )

@@ -131,8 +131,8 @@ def _members_after(before: Epoch, changes: Changes) -> list[str]:
     """Raises: ConfigError: a newcomer is a member already, or the leaving organization is no member or the last one."""
     present, leaving = {member.id for member in before.members}, changes.get("without", "")
     coming = {card.member for card in changes.get("cards", ())}
-    for member in sorted(coming & present):
-        raise ConfigError(f"{member} is a member already")
+    if already := coming & present:
+        raise ConfigError(f"{min(already)} is a member already")
     if leaving and leaving not in present:
         raise ConfigError(f"{leaving} is not a member; the members are {', '.join(sorted(present))}")
     if present == {leaving}:

@@ -95,8 +95,9 @@ class Protections:
         premises = {action: Premises(action, PolicyNames(assets=(entry,))) for action in ACTIONS}
         name = tuple(asset)
         for written, patterns in _forbids_in(rules):
-            for action in written.rule.actions if all(meets(pattern, name) for pattern in patterns) else ():
-                protections._add(written, premises[action], asset, classes)
+            if all(meets(pattern, name) for pattern in patterns):
+                for action in written.rule.actions:
+                    protections._add(written, premises[action], asset, classes)
         return protections
 
     def _add(self, written: ParsedRule, premises: Premises, asset: str, classes: Sequence[str]) -> None:

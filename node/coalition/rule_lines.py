@@ -147,9 +147,10 @@ class Lines:
         text, entries = policy.rules.split("\n"), policy.entries()
         first = {line.position: at for at, line in reversed(self.by_start.items())}
         # The lint takes time for each pair of a rule and an entry, and these rules have one entry.
-        for start, end in pairwise([*sorted(first.values()), len(text) + 1]) if not problems else ():
-            rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
-            problems += _linted(rules, entries[self.by_start[start].position])
+        if not problems:
+            for start, end in pairwise([*sorted(first.values()), len(text) + 1]):
+                rules = "\n" * (start - 1) + "\n".join(text[start - 1 : end - 1])
+                problems += _linted(rules, entries[self.by_start[start].position])
         for problem in problems:
             if (line := self._line_of(problem)) is None:
                 continue
@@ -291,12 +292,12 @@ class _Compiler:
         filters += (
             name for other in self._lines if of_lines and other.verb in CONDITIONS for name in other.classes
         )
-        for name in sorted(classes.intersection(filters)):
-            text = f"this line takes the class {name} from a column, and a row filter needs that class"
+        if needed := classes.intersection(filters):
+            text = f"this line takes the class {min(needed)} from a column, and a row filter needs that class"
             raise self._document.error(line.key, f"{text}: name the columns in the filter")
         # A mask leaves no value to protect.
         for name in sorted(classes) if line.verb != "mask" else ():
-            for rule in sorted(self._rules_with_condition(name)):
+            if rule := min(self._rules_with_condition(name), default=""):
                 text = f"this line takes the class {name} from a column, so the rule {rule} would no longer apply to it"
                 cure = 'if you mean that, name the column here and in column_classes = { plain = ["COLUMN"] }'
                 raise self._document.error(line.key, f"{text}: {cure}")

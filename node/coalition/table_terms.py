@@ -158,10 +158,12 @@ def _cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
 
 def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
     names = ("from", "to", "step")
-    for name in sorted(bins.keys() - names):
-        raise ValueError(f"bins have no key {name!r:.40}; {nearest(name, names)}")
-    for name in sorted(names - bins.keys()):
-        raise ValueError(f"the bins lack `{name}`: write them as in {{ from = 0, to = 100, step = 5 }}")
+    if unknown := bins.keys() - names:
+        raise ValueError(f"bins have no key {min(unknown)!r:.40}; {nearest(min(unknown), names)}")
+    if lacking := names - bins.keys():
+        raise ValueError(
+            f"the bins lack `{min(lacking)}`: write them as in {{ from = 0, to = 100, step = 5 }}"
+        )
     return [bins[name] for name in names]
 
 
@@ -196,16 +198,16 @@ def table_doubts(
         if approval and classes and approval not in classes:
             message = f"no class of authority is {approval}"
             yield Doubt((*key, "approval"), "name_unpublished", message, nearest(approval, classes))
-        fitting = [
-            entry for entry in policy.assets if pattern_within(f"*/{ANSWERS}/{terms.name}/*", entry.pattern)
-        ]
-        for entry in fitting[:1]:
-            if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
-                hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
-                message = (
-                    f"the releases of a policy do not cover the answers about {terms.name}, so none can leave"
-                )
-                yield Doubt((*key, "name"), "answers_unreleased", message, hint)
+        answers = f"*/{ANSWERS}/{terms.name}/*"
+        entry = next((entry for entry in policy.assets if pattern_within(answers, entry.pattern)), None)
+        if entry is None:
+            continue
+        if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
+            hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
+            message = (
+                f"the releases of a policy do not cover the answers about {terms.name}, so none can leave"
+            )
+            yield Doubt((*key, "name"), "answers_unreleased", message, hint)
 
 
 def terms_in_words(terms: Terms) -> list[str]:
@@ -227,7 +229,8 @@ def terms_in_words(terms: Terms) -> list[str]:
         else "Answers need no approval, unless a site asks for it.",
     ]
     for column in terms.columns:
-        roles = [*["group and filter by"] * column.key, *["sum"] * column.measure]
+        roles = ["group and filter by"] if column.key else []
+        roles += ["sum"] if column.measure else []
         parts = [column.type + (f" with {column.places} places" if column.type == "decimal" else "")]
         parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
         parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []

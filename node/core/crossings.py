@@ -52,8 +52,9 @@ def _origins_of(core: BaseCore, version: VerifiedRecord[Actuation]) -> set[bytes
 def crossed_into(core: BaseCore, version: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
     origins = _origins_of(core, version)
-    for origin, slots in crossed_by(core, version.body.intent).items() if origins else ():
-        yield from ((origin, slot) for slot in slots if origin in origins)
+    if origins:
+        for origin, slots in crossed_by(core, version.body.intent).items():
+            yield from ((origin, slot) for slot in slots if origin in origins)
 
 
 def lost_origin(core: BaseCore, version: VerifiedRecord[Actuation]) -> bytes | None:

@@ -82,10 +82,11 @@ def standing_heads(
     newer of both.
     """
     newest = {head.partition: head for head in own_heads(core, asset, partition, PRODUCTION)}
-    for head in own_heads(core, asset, partition, realm) if realm != PRODUCTION else ():
-        before = newest.get(head.partition)
-        if before is None or realm not in APART or before.generation < head.generation:
-            newest[head.partition] = head
+    if realm != PRODUCTION:
+        for head in own_heads(core, asset, partition, realm):
+            before = newest.get(head.partition)
+            if before is None or realm not in APART or before.generation < head.generation:
+                newest[head.partition] = head
     return [readable_head(core, newest[key]) or newest[key] for key in sorted(newest)]
 
 

@@ -373,7 +373,8 @@ def _detailed_need(
         return replace(need, message=f"{need.message} ({why})")
     shown = [code.shown(need) for code in codes]
     sentences = [f"{named_here(core, row['asset'])}: {row['said']}" for row in shown]
-    sentences += [f"{len(sources) - len(codes)} more assets"] * (len(sources) > len(codes))
+    if len(sources) > len(codes):
+        sentences.append(f"{len(sources) - len(codes)} more assets")
     held = (record for record in core.holdings.every(Credential) if "approve" in record.body.actions)
     chains = (chain for record in held if isinstance(chain := chain_now(core, record.id), Chain))
     able = (chain for chain in chains if is_person(chain) or "class" in need.parameters)

@@ -69,10 +69,10 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
     Raises:
         Refused: `input_without_lineage`, `restore_unconfirmed`.
     """
-    for asset in unrecorded(core, lists, realm)[:1]:
-        name, is_on = named_here(core, asset), core.observed().covers(asset)
+    if stale := unrecorded(core, lists, realm):
+        name, is_on = named_here(core, stale[0]), core.observed().covers(stale[0])
         message = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
-        first = f"run `comity audit-mode end {word(name)}`, and " * is_on
+        first = f"run `comity audit-mode end {word(name)}`, and " if is_on else ""
         raise Refused("input_without_lineage", message, 409, f"{first}materialize {name} again")
     restore = core.restored.unconfirmed()
     if restore is None:

@@ -92,8 +92,8 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
         raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
     # A step of an earlier release knows no wildcards, and other members compare exact names only.
     withheld = permitted.keys_withheld()
-    for name in made.content.columns if withheld else ():
-        if not withheld.isdisjoint(keys_of_name(name)) and permitted.classes_withholding(name):
+    for name in made.content.columns:
+        if withheld and not withheld.isdisjoint(keys_of_name(name)) and permitted.classes_withholding(name):
             hint = "upgrade Comity in the environment of the step"
             raise Refused(
                 "column_not_permitted", f"{name} is withheld by a wildcard of the policy", hint=hint

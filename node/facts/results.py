@@ -52,7 +52,9 @@ def own_slots(core: CoalitionCore) -> Iterator[Head]:
     classes = {r.data_class for policy in policies for r in policy.body.releases if r.each_version}
     offers = (offer for offer in core.holdings.every(Offer) if offer.member == core.identity.member)
     has_answers = any(approvals_under(core.holdings, offer) for offer in offers)
-    for domain in own.namespaces if own is not None and (classes or has_answers) else ():
+    if own is None or not (classes or has_answers):
+        return
+    for domain in own.namespaces:
         for heads in heads_by_asset(core.store, filed_as(domain, usual_realm(core)), core.coalition):
             version = core.holdings.get(heads[-1].actuation, Actuation)
             if version is None or version.header.governance is None:

@@ -95,8 +95,11 @@ def inputs_permitted(
     if among is not None:
         ids.intersection_update(among)
     yield from ((core, version) for version in core.holdings.get_all(sorted(ids), Actuation))
-    for origin, slots in crossed_by(core, intent.id).items() if origins else ():
-        yield from (held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot))
+    if origins:
+        for origin, slots in crossed_by(core, intent.id).items():
+            yield from (
+                held for slot in slots if origin in origins for held in core.coalitions.versions_in(slot)
+            )
 
 
 def require_attested(classes: Iterable[PermittedClass], recipient: Recipient) -> None:

@@ -33,6 +33,6 @@ def _known_names(
     group, governance = permitted.group, core.holdings.governance()
     yield group.columns
     yield [note.name for note in group.column_notes]
-    for export in governance.exports_for(group.asset) if governance is not None else ():
-        yield export.withheld
+    if governance is not None:
+        yield from (export.withheld for export in governance.exports_for(group.asset))
     yield from {version.body.content.columns for version in core.holdings.get_all(inputs, Actuation)}

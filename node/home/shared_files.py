@@ -131,10 +131,11 @@ class SharedFiles:
             if before < offset:
                 raise _broken("its first parts are gone")
             self._reserve(draft, offset + len(data) - before)
-            for folder in (self._root, draft.parent.parent, draft.parent) if not offset else ():
-                with suppress(FileExistsError):
-                    folder.mkdir(0o700)
-                    sync_folder(folder.parent)
+            if not offset:
+                for folder in (self._root, draft.parent.parent, draft.parent):
+                    with suppress(FileExistsError):
+                        folder.mkdir(0o700)
+                        sync_folder(folder.parent)
             with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
                 file.seek(offset)
                 file.write(data)

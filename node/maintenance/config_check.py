@@ -64,8 +64,8 @@ def check_home(home: Home) -> CheckedHome:
     _compare_card(home, config, document)
     if not home.coalitions():
         return CheckedHome(config, None, warnings)
-    for error in unreadable(home).values():
-        raise error
+    if errors := unreadable(home):
+        raise next(iter(errors.values()))
     files: list[CoalitionFile] = []
     for membership in taken_part_in(home):
         try:

@@ -187,7 +187,9 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
         text = (
             "the disk was set back, or the store was changed. The node signs nothing until it has a new key"
         )
-        yield wrong("log", text, f"{'stop the node, then: ' * examined.is_up}{examined.renew}")
+        yield wrong(
+            "log", text, f"stop the node, then: {examined.renew}" if examined.is_up else examined.renew
+        )
         return
     if not log:
         yield not_tried("log", "the node reports no log" if examined.runs else _DOWN)

@@ -95,10 +95,11 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
             write_card(hand.home.card, card)
         keep_coalition(hand.home, merged)
         hand.home.left.unlink(missing_ok=True)
-        for place in hand.home.coalitions() if hand.home.has_several else ():
-            # Only the node changes the assets in a note that exists, and it may be doing so now.
-            if not place.reach.exists() or (place == hand.home and not has_process(place.path)):
-                write_note(place, reach_of(place))
+        if hand.home.has_several:
+            for place in hand.home.coalitions():
+                # Only the node changes the assets in a note that exists, and it may be doing so now.
+                if not place.reach.exists() or (place == hand.home and not has_process(place.path)):
+                    write_note(place, reach_of(place))
     # This follows the writing: a node that begins to start later reads the new files.
     hand.await_start()
     is_sent, problem = _tell_node(client, merged)

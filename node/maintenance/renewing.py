@@ -154,8 +154,9 @@ def deliver(hand: Hand, records: Sequence[SignedRecord], *, is_running: bool) ->
     for_file = [record for record in unique if record.header.kind == "node_certificate" or not is_running]
     if for_file:
         add_to_file(hand.home, hand.coalition(), read_card(hand.home.card), for_file)
-    for record in unique if is_running else ():
-        hand.deliver(record, None)
+    if is_running:
+        for record in unique:
+            hand.deliver(record, None)
 
 
 def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord, int]:

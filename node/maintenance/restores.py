@@ -133,8 +133,7 @@ def after_restore(home: Home) -> AfterRestore:
     rules = [
         f"The rules of {place.file.name} are those of epoch {holdings.epoch.number}, from"
         f" {date_of(holdings.epoch.body.started)}. Publish later changes again."
-        + _CODE_UNDONE
-        * (holdings.edition >= Edition.FOURTH)
+        + (_CODE_UNDONE if holdings.edition >= Edition.FOURTH else "")
         for place, holdings in present
         if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
     ]
@@ -142,7 +141,7 @@ def after_restore(home: Home) -> AfterRestore:
         _waiting_lists([place for place, _ in held], config, last, lists),
         [credential for credential in listed if credential.state == "waits"],
         taken_back,
-        [undone_by(last), *rules, *unread, *[_MEMORY_LOST] * any(home.pooling.glob("*.offer"))],
+        [undone_by(last), *rules, *unread, *([_MEMORY_LOST] if any(home.pooling.glob("*.offer")) else [])],
         [share for place in home.coalitions() for share in read_shares(place).values()],
     )
 
@@ -188,8 +187,9 @@ def _state_after_restore(
 
 def _lists(holdings: Holdings, member: str) -> Iterator[str]:
     """The whole ids of the lists that the policies of a coalition name."""
-    governance = holdings.governance()
-    for bundle in governance.bundles if governance is not None else ():
+    if (governance := holdings.governance()) is None:
+        return
+    for bundle in governance.bundles:
         for demand in obligations_of(bundle.policy.rules, PolicyNames.of(bundle.policy, None)):
             if demand.obligation.code in LISTS:
                 name = asset_spelled(str(demand.obligation.parameters.get("list")))
@@ -201,7 +201,9 @@ def _waiting_lists(
 ) -> list[str]:
     """The lists that have a version, and none that was made after the restore."""
     is_new: dict[str, bool] = {}
-    for membership in coalitions if lists else ():
+    if not lists:
+        return []
+    for membership in coalitions:
         if (path := membership.home.store_at(config.store)).exists():
             with history(path, membership.file.coalition or b"") as store:
                 for asset, version in store.newest_versions().items():

@@ -39,7 +39,7 @@ def making_again(asset: str, state: str) -> str:
 
 def copy_ended(body: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = ", and have the new version approved" * (is_result and not is_answer(body.asset))
+    approved = ", and have the new version approved" if is_result and not is_answer(body.asset) else ""
     text = f"{_version(body)} is not copied: {reason}. {making_again(body.asset, state)}{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return TermForm(code, {"asset": body.asset, "member": member}, message=text)
@@ -88,11 +88,11 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
         text = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
         yield TermForm("copy_not_released", {**about, "data_class": name}, message=text)
     command = f"comity release approve {asset} --to {shlex.quote(member)}"
-    command += f" --coalition {shlex.quote(coalition)}" * bool(coalition)
+    command += f" --coalition {shlex.quote(coalition)}" if coalition else ""
     for name in lacks.approvals:
+        how_often = " for each version" if name in lacks.each_version else ""
         text = (
-            f"a copy for {to} needs the approval of {with_article(name)}"
-            f"{' for each version' * (name in lacks.each_version)}:"
+            f"a copy for {to} needs the approval of {with_article(name)}{how_often}:"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
         yield TermForm("copy_not_approved", {**about, "class": name}, message=text)

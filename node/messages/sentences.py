@@ -74,7 +74,7 @@ def need_sentence(code: str, parameters: Parameters) -> str:
     """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
     page = page_for(code, "need")
     whose = [_filled(template, parameters) for template in _REVIEWER if code == "code_review"]
-    by = " by somebody" * any(whose) + "".join(whose)
+    by = f" by somebody{''.join(whose)}" if any(whose) else ""
     return _filled(page.sentence, parameters) + by if page else ""
 
 

@@ -136,8 +136,9 @@ def _add_assets(core: CoalitionCore, rows: dict[str, Any]) -> Generator[None, No
 
 def _add_exports(core: CoalitionCore, rows: list[dict[str, Any]]) -> Generator[None, None, None]:
     """Add each export with its columns by their state, as the review shows them."""
-    governance = core.holdings.governance()
-    for export in export_states(core, governance) if governance is not None else ():
+    if (governance := core.holdings.governance()) is None:
+        return
+    for export in export_states(core, governance):
         by_state: dict[str, list[str]] = {}
         for column in export.columns:
             by_state.setdefault(column.state, []).append(column.name)

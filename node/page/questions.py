@@ -48,11 +48,11 @@ def question_routes(
     @router.get("/questions/{name}")
     async def question(name: str, request: Request) -> Response:
         await require_here(wanted := id_of(name).hex())
-        for entry in await entries(request, 1, wanted):
-            names = filter(None, [entry.pooled, *entry.left[:1]])
-            versions = [await service.call(_version, core, version) for version in names]
-            return json_answer({"entry": entry, "versions": versions, "is_operator": _is_operator(request)})
-        raise Refused("not_found", "your node knows no such question", 404)
+        if not (listed := await entries(request, 1, wanted)):
+            raise Refused("not_found", "your node knows no such question", 404)
+        names = filter(None, [listed[0].pooled, *listed[0].left[:1]])
+        versions = [await service.call(_version, core, version) for version in names]
+        return json_answer({"entry": listed[0], "versions": versions, "is_operator": _is_operator(request)})
 
     @router.get("/figures/{version}")
     async def figures(version: str, request: Request) -> Response:

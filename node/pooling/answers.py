@@ -208,6 +208,8 @@ def hand_over_answer(
 
 
 def delete_out_of_date(core: CoalitionCore, home: Home) -> None:
-    for version, path in pool_files.files_of_figures(home).items() if last_withdrawal(core) else ():
+    if not last_withdrawal(core):
+        return
+    for version, path in pool_files.files_of_figures(home).items():
         if core.holdings.adverse_about({version}) and out_of_date(core.holdings, version, core.clock.now()):
             path.unlink(missing_ok=True)

@@ -64,8 +64,8 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     offering, now = list(offers_of(core.holdings, form.table)), core.clock.now()
     if not offering:
         raise _refused(f"no site offers {form.table}", f"a site runs: comity offer FILE --as {form.table}")
-    for site in set(form.sites).difference(offering):
-        raise _refused(f"{site} does not offer {form.table}; these sites do: {', '.join(offering)}")
+    if others := set(form.sites).difference(offering):
+        raise _refused(f"{min(others)} does not offer {form.table}; these sites do: {', '.join(offering)}")
     credential = credential_of(core, StepForm("", "", "", "", "", [], credential=form.credential), defaults)
     purpose, _ = common_purpose([core], form.purpose, defaults.purpose)
     require_purpose(core, purpose, credential.body)

@@ -73,8 +73,8 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
         )
     if form.approval not in ("", *classes):
         raise refused(f"{core.name} has no class of authority {form.approval}, only {first_of(classes)}")
-    for asker in set(form.askers) - core.holdings.epoch.members.keys():
-        raise refused(f"{asker} is not a member of {core.name}")
+    if others := set(form.askers) - core.holdings.epoch.members.keys():
+        raise refused(f"{min(others)} is not a member of {core.name}")
     if form.days < 1:
         raise refused("an offer holds for a day at least")
     # Each answer is a step under this credential.

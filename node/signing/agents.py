@@ -153,9 +153,11 @@ class Owner:
                 for p in wish.purposes
                 if all(p not in (row["purposes"] or [p]) for row in rows)
             ),
-            *["--requests-per-day"] * all(0 < row["requests_max"] < wish.requests_max for row in rows),
-            *["--rows-per-answer"] * all(0 < row["rows_max"] < wish.rows_max for row in rows),
         ]
+        if all(0 < row["requests_max"] < wish.requests_max for row in rows):
+            beyond.append("--requests-per-day")
+        if all(0 < row["rows_max"] < wish.rows_max for row in rows):
+            beyond.append("--rows-per-answer")
         if beyond:
             raise ConfigError(
                 f"{', '.join(beyond)} is more than {rows[0]['subject']} has now. To give it more, use"

@@ -157,8 +157,8 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
     Raises:
         ConfigError: the assets that it makes include all extracts, so `reads` would bound nothing.
     """
-    for pattern in makes if reads and "*/**" not in reads else ():
-        if pattern_within(extract_of(member, "*/**"), pattern):
+    for pattern in makes:
+        if reads and "*/**" not in reads and pattern_within(extract_of(member, "*/**"), pattern):
             raise ConfigError(
                 f"the assets {pattern} include reading everything, so --read would bound nothing: name the assets that"
                 " may be materialized, such as --asset 'drafts/**'"

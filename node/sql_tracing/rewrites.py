@@ -67,12 +67,14 @@ def simplified(tree: Any, dialect: str) -> Any:
         # `count(COLUMNS(*))` is many columns.
         if not part.find(exp.Columns):
             part.replace(part.this if isinstance(part, exp.Window) else exp.Null())
-    for unnest in tree.find_all(exp.Unnest) if dialect == "postgres" else ():
-        # There, the alias of such a table is also the name of its column.
-        has_star = any(column.is_star for column in unnest.parent_select.selects)
-        if unnest.alias and not unnest.alias_column_names and not has_star:
-            unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
-    for dot in list(tree.find_all(exp.Dot)) if dialect != "postgres" else ():
+    if dialect == "postgres":
+        for unnest in tree.find_all(exp.Unnest):
+            # There, the alias of such a table is also the name of its column.
+            has_star = any(column.is_star for column in unnest.parent_select.selects)
+            if unnest.alias and not unnest.alias_column_names and not has_star:
+                unnest.args["alias"].set("columns", [exp.to_identifier(unnest.alias)])
+        return tree
+    for dot in list(tree.find_all(exp.Dot)):
         _read_receiver(dot)
     return tree
 

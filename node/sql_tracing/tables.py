@@ -269,6 +269,7 @@ def _columns_taken(scope: Any, sources: dict[str, Any]) -> Iterator[tuple[str, s
                 yield first, others[0]
             elif first not in earlier and not (is_open and item.parent is select):
                 yield "", first
-        for star in item.find_all(exp.Star) if item.is_star else ():
-            yield from ((item.text("table"), new.alias) for new in star.args.get("replace") or ())
+        if item.is_star:
+            for star in item.find_all(exp.Star):
+                yield from ((item.text("table"), new.alias) for new in star.args.get("replace") or ())
         earlier.add(item.alias)

@@ -93,8 +93,8 @@ class Scan:
     def _index(self, firsts: list[int]) -> list[int]:
         """Fill the temporary tables. Returns the place of each log's first position, and the number of all leaves."""
         self._run(_FILED)
-        for first in firsts[:1]:
-            self._run(_PLACES, (first,))
+        if firsts:
+            self._run(_PLACES, (firsts[0],))
         count = "SELECT count(*) FROM places WHERE position < ?"
         return [self._run(count, (end,)).fetchone()[0] for end in (*firsts, INT_MAX)]
 

@@ -107,8 +107,9 @@ def _look(
     asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
     for intent in core.holdings.get_all((request for request in asked if request not in lacking), Intent):
         of_intent = lacking[intent.id] = {}
-        for group, need in reviews_lacking(core, intent) if is_open(core, intent) else ():
-            of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
+        if is_open(core, intent):
+            for group, need in reviews_lacking(core, intent):
+                of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
     waiting = [entry for intent in asked for entry in lacking.get(intent, {}).get(asset, ())]
     same = [
         (Code(core, asset, source, intent), need) for intent, source, need in waiting if source == code.source

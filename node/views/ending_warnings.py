@@ -39,9 +39,10 @@ def ending_warnings(core: CoalitionCore, intent: str, worker: WorkerToken | None
     """The warnings for a step, in all coalitions that decide on it. `intent` is empty if it has none."""
     now = core.clock.now()
     endings = [(core, token_ending(worker, core.identity.member))] if worker is not None else []
-    for holder, part in together(core, bytes.fromhex(intent)) if intent else ():
-        endings += ((holder, ending) for ending in _needed_endings(holder, part))
-        endings += _of_crossings(holder, part)
+    if intent:
+        for holder, part in together(core, bytes.fromhex(intent)):
+            endings += ((holder, ending) for ending in _needed_endings(holder, part))
+            endings += _of_crossings(holder, part)
     due = (pair for pair in endings if pair[1].is_due(now) and not pair[1].is_made_to_end)
     warnings = (_warning(*pair) for pair in sorted(due, key=lambda pair: pair[1].ends))
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]

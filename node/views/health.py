@@ -127,9 +127,10 @@ def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:
             yield _problem("peer", f"{name}: {problem}", member["cure"], name)
         if member["misbehaviour"]["count"]:
             yield _problem("peer", f"{name} has signed contradicting records", _STATUS, name)
-    for row in log["witnesses"] if (log := status.get("log")) else ():
-        if row["problem"]:
-            yield _problem("log", f"witness {row['witness']}: {row['problem']}", _STATUS, row["witness"])
+    if log := status.get("log"):
+        for row in log["witnesses"]:
+            if row["problem"]:
+                yield _problem("log", f"witness {row['witness']}: {row['problem']}", _STATUS, row["witness"])
     for out in status["coalitions_out"]:
         yield _problem(
             "coalition", f"{out['name']}: {out['problem']}", "comity node doctor", out["name"], is_wrong=True

@@ -29,9 +29,10 @@ def outdated_assets(core: CoalitionCore, governance: Governance) -> list[Outdate
 
     If an asset has many partitions, evenly spaced ones are examined.
     """
-    own = core.holdings.epoch.members.get(core.identity.member)
+    if (own := core.holdings.epoch.members.get(core.identity.member)) is None:
+        return []
     assets: list[OutdatedAsset] = []
-    for domain in own.namespaces if own is not None else ():
+    for domain in own.namespaces:
         below = filed_as(domain, usual_realm(core))
         for slots in heads_by_asset(core.store, below, core.coalition):
             if is_for_questions(slots[0].asset):

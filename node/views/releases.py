@@ -245,12 +245,16 @@ def _awaiting_agreement(
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member
-    for asset, version in newest.items() if any(bundle.policy.releases for bundle in core.policies) else ():
+    if not any(bundle.policy.releases for bundle in core.policies):
+        return
+    for asset, version in newest.items():
         # The rules of this coalition also hold for copies in those that the version has crossed into.
         members = {
             member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members
         }
-        for member in sorted(members - {own}) if version.member == own else ():
+        if version.member != own:
+            continue
+        for member in sorted(members - {own}):
             request = copy_request(core, version, member)
             lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
             if not lacks or lacks.withheld or lacks.each_version:

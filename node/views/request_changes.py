@@ -29,9 +29,8 @@ def code_lines(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]
 
 def _author_lines(code: AssetCode) -> Iterator[str]:
     authors = words.row(map(words.subject, code["authors"]))
-    yield (f"Written by {authors}." if authors else "Your node knows no author.") + (
-        " Rules treat the code as written by an AI agent." * code["by_agent"]
-    )
+    by_agent = " Rules treat the code as written by an AI agent." if code["by_agent"] else ""
+    yield (f"Written by {authors}." if authors else "Your node knows no author.") + by_agent
     reviews = [row for row in code["statements"] if (row["claim"], row["state"]) == (REVIEWED, "counts")]
     for review in reviews:
         who, day = words.subject(review["by"]), _day(review["at"])
@@ -55,7 +54,9 @@ def changes(
     )
     answered = (other for other in earlier if other != intent.id and core.store.about(other, "observation"))
     for old in filter(None, (core.holdings.get(other, Intent) for other in answered)):
-        for approval in approvals_of(core, old) if old.header.realm == intent.header.realm else ():
+        if old.header.realm != intent.header.realm:
+            continue
+        for approval in approvals_of(core, old):
             if not why_not_counted(core, approval, old, max(approval.header.at, old.header.at)):
                 return _difference_lines(core, governance, old, approval, intent, read)
     if len(earlier) == EARLIER_MAX:
@@ -88,26 +89,28 @@ def _difference_lines(
         return words.columns(entry.partition(" ")[2] for entry in entries)
 
     def other(what: str) -> list[str]:
-        return [f"It has other {what}."] * (a[what] != b[what])
+        return [f"It has other {what}."] if a[what] != b[what] else []
 
     differences = {
         "code": _code_changed(core, was, now),
         "output names": (differ("writes", words.assets) or other("partitions"))
         + differ("has an effect outside for", words.assets),
         "columns": differ("asks for the columns", columns) + differ("names no columns for", words.assets),
-        "purpose": [f"The purpose was {words.name(was.purpose)}."] * (was.purpose != now.purpose),
+        "purpose": [f"The purpose was {words.name(was.purpose)}."] if was.purpose != now.purpose else [],
         "inputs": differ("reads", words.assets) + differ("reads the columns", columns)
         or other("input versions"),
         "requester": [f"The requester was {words.subject(was.requester)}."]
-        * (was.requester != now.requester),
+        if was.requester != now.requester
+        else [],
         "coalition's rules": ["The coalition's rules have changed."]
-        * (then.epoch.body.policies != governance.epoch.body.policies),
+        if then.epoch.body.policies != governance.epoch.body.policies
+        else [],
     }
     same = words.row(what for what, lines in differences.items() if not lines)
     return [
         f"{words.subject(author_of(core, approval)['by'])} approved a request on {_day(approval.header.at)}.",
         *(line for lines in differences.values() for line in lines),
-        *[f"Unchanged: {same}."] * bool(same),
+        *([f"Unchanged: {same}."] if same else []),
     ]
 
 
@@ -140,7 +143,7 @@ def _code_changed(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
     ]
     known = [diff for diff in diffs if diff is not None]
     files = words.row(words.name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"]))
-    more = ", and in further files" * (len(known) < len(diffs) or any(diff["more"] for diff in known))
+    has_more = len(known) < len(diffs) or any(diff["more"] for diff in known)
     if files:
-        return [f"The code has changed in {files}{more}."]
-    return ["The code has changed. Your node cannot compare the files."] * bool(diffs)
+        return [f"The code has changed in {files}{', and in further files' if has_more else ''}."]
+    return ["The code has changed. Your node cannot compare the files."] if diffs else []

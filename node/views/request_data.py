@@ -149,8 +149,11 @@ def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
         for data in sorted(some, key=lambda data: not data.is_known):
             alike[data.is_known, data.limit if data.is_known else data.limit or unknown].append(data)
         for (is_known, line), part in alike.items():
-            which = f"For {words.assets(e.asset for e in part if e.asset) or 'some'}: " * (len(alike) > 1)
-            yield from [which + line] if line else ()
+            which = (
+                f"For {words.assets(e.asset for e in part if e.asset) or 'some'}: " if len(alike) > 1 else ""
+            )
+            if line:
+                yield which + line
             yield from _columns(part, "" if is_known else " that it may have")
 
 
@@ -168,9 +171,8 @@ def _columns(some: Sequence[Data], perhaps: str) -> Iterator[str]:
             replaced[column] = replaced.get(column, True) and column in data.replaced
     for name in sorted(of_class, key=lambda name: (not name, name)):
         others = "Columns without a class" if len(of_class) > 1 else "Columns"
-        shown = words.row(
-            (words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]), most
-        )
+        marked = (words.columns([c]) + (" (replaced)" if replaced[c] else "") for c in of_class[name])
+        shown = words.row(marked, most)
         yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."
     if guessed := [column for column in guessed if not replaced[column]]:
         yield f"These columns have no class, but their names look personal: {words.columns(guessed)}."

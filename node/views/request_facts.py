@@ -77,13 +77,13 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
     facts = {
         **question_facts(core, intent),
         "Who asks": [_requester(core, intent)],
-        "Purpose": [words.name(intent.body.purpose) + f".{preview}" * realm.startswith(_PREVIEW)],
+        "Purpose": [words.name(intent.body.purpose) + (f".{preview}" if realm.startswith(_PREVIEW) else "")],
         "Data read": [*described(read, "Your node has no record of its columns.")]
         or ["The request names no data."],
         "Data written": _extract_lines(intent.body)
         + [line for some in written.values() for line in described(some)],
         "Withheld or replaced": words.by_asset(limits)
-        + [f"The rules of the coalition {beside} may withhold more."] * bool(beside),
+        + ([f"The rules of the coalition {beside} may withhold more."] if beside else []),
         "Who gets it": [
             *words.by_asset(readers),
             f"Comity does not know who can read the storage of {intent.member}, or what else the code sends out.",
@@ -97,7 +97,7 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
 def _extract_lines(intent: Intent) -> list[str]:
     if offered := words.assets(group.asset for group in intent.classes if group.media_type == EXTRACT_TYPE):
         return [f"The request is to read the offered table {offered} for questions, and not to change it."]
-    return [_EXTRACTS] * all(source_of(group.asset) for group in intent.classes)
+    return [_EXTRACTS] if all(source_of(group.asset) for group in intent.classes) else []
 
 
 def _requester(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> str:

@@ -45,8 +45,8 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
     version = held_version(core, target_of(core, name))
     results, governance, body = results_of(core, version), governance_in(core), version.body
     state, intent = version.header.governance, core.holdings.get(body.intent, Intent)
-    part = f", partition {words.name(body.partition)}" * bool(body.partition)
-    rows = f"{body.content.rows:,} rows, " * bool(body.content.columns)
+    part = f", partition {words.name(body.partition)}" if body.partition else ""
+    rows = f"{body.content.rows:,} rows, " if body.content.columns else ""
     written = [data_of(governance, body.asset, state, body.content.columns)] if state else []
     read = data_read(core, governance, intent) if intent else []
     unknown = "No record names the columns."

@@ -112,10 +112,9 @@ def _why_no_file(version: VersionRecord, since: int) -> list[str]:
 def _newest_version(core: CoalitionCore, asset: str) -> VersionRecord | None:
     """The version that was recorded last, in any partition, or the one that counts in its place."""
     heads = {head.actuation: head for head in core.store.heads(asset, coalition=core.coalition)}
-    for record in sorted(core.store.get(heads), key=lambda record: record.header.at)[-1:]:
-        if (head := standing(core.holdings, heads[record.id])) is not None:
-            return core.holdings.get(head.actuation, Actuation)
-    return None
+    records = sorted(core.store.get(heads), key=lambda record: record.header.at)
+    head = standing(core.holdings, heads[records[-1].id]) if records else None
+    return core.holdings.get(head.actuation, Actuation) if head is not None else None
 
 
 def _missing_for(core: CoalitionCore, asset: str, newest: VersionRecord | None, member: str) -> list[str]:

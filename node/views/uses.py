@@ -479,8 +479,8 @@ def made_from(core: CoalitionCore, name: str, period: Period) -> Iterator[Assets
             *_unrecorded_use_notes(core, named.asset, period),
             *_copies_note(rows.values()),
             *_crossing_note(core),
-            *[NOT_REACHED] * bool(old),
-            *[_OF_OTHERS] * any(entry["member"] != core.identity.member for entry in old.values()),
+            *([NOT_REACHED] if old else []),
+            *([_OF_OTHERS] if any(entry["member"] != core.identity.member for entry in old.values()) else []),
         ],
     }
 

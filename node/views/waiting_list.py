@@ -124,7 +124,7 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     ):
         of_asset[result.made.body.asset].setdefault(result.made.id.hex(), []).append(result)
     for asset, versions in of_asset.items():
-        more = " (more versions wait: `comity release list`)" * (len(versions) > RESULTS_MAX)
+        more = " (more versions wait: `comity release list`)" if len(versions) > RESULTS_MAX else ""
         for version, results in islice(versions.items(), RESULTS_MAX):
             record = results[0].made
             if (asked := core.holdings.get(record.body.intent, Intent)) is None:

@@ -120,7 +120,8 @@ def key_show(
         f"Public key: {value['public']}",
         f"Key id:     {value['key_id']}",
     )
-    show_lines(value, at.as_json, *lines, *[f"{hand.home.path} remembers the address."] * remember)
+    note = [f"{hand.home.path} remembers the address."] if remember else []
+    show_lines(value, at.as_json, *lines, *note)
 
 
 @command(app, "renew", "comity key renew --organization-key FILE")

@@ -112,8 +112,9 @@ def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, 
 
     if out is not None:
         write_file(out, b"".join(record.encoded() for record in tickets), replace=force)
-    for ticket in tickets if out is None else ():
-        hand.deliver(ticket, None)
+    if out is None:
+        for ticket in tickets:
+            hand.deliver(ticket, None)
 
 
 def _is_held(hand: Hand, run: str) -> bool:

@@ -438,8 +438,11 @@ def _drops(
             yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
     if version is not None and (unnamed := version.get("columns_unnamed")):
         yield Effect(_unnamed_fate(unnamed), "", _reasons(lists))
-    for name in classes if not dropped else ():
-        yield Effect(f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name])))
+    if not dropped:
+        for name in classes:
+            yield Effect(
+                f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name]))
+            )
 
 
 def _effects(
@@ -456,7 +459,7 @@ def _effects(
             yield Effect("with a row filter", "", _obligation_reasons(request, causes, obligation))
         if obligation["code"] not in _REPLACED:
             continue
-        names = columns_of(obligation["parameters"], stored or [column] * bool(column))
+        names = columns_of(obligation["parameters"], stored or ([column] if column else []))
         if not names and (wanted := obligation["parameters"].get("class")):
             how = (
                 f"without a column of the class {wanted} to mask"

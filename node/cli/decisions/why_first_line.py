@@ -144,7 +144,7 @@ def _restrictions_phrase(effects: Iterable[Effect]) -> str:
         names.setdefault(effect.fate, []).append(named(effect.column))
     parts: list[str] = []
     for fate, columns in names.items():
-        listed = f"the column{'s' * (len(columns) > 1)} {first_of(columns)}"
+        listed = f"the {'columns' if len(columns) > 1 else 'column'} {first_of(columns)}"
         parts.append(
             f"without {listed}" if fate == DROPPED else f"with {listed} {fate}" if fate in _FATES else fate
         )
@@ -201,9 +201,8 @@ def _column_line(verdict: Verdict, column: str) -> str:
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else undeclared
         answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
-    return " ".join(
-        (answer, *copies, *["This version was invalidated."] * (verdict.state is State.INVALIDATED))
-    )
+    invalidated = ["This version was invalidated."] if verdict.state is State.INVALIDATED else []
+    return " ".join((answer, *copies, *invalidated))
 
 
 def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:
@@ -229,6 +228,7 @@ def _because(opening: str, reasons: Iterable[str]) -> str:
     unique = list(dict.fromkeys(reasons))
     if len(unique) > 1:
         clauses = [_FULL_STOP.sub("", reason) for reason in unique[:REASONS_MAX]]
-        return f"{opening}: {'; '.join(clauses)}." + " There are more reasons." * (len(unique) > REASONS_MAX)
+        more = " There are more reasons." if len(unique) > REASONS_MAX else ""
+        return f"{opening}: {'; '.join(clauses)}.{more}"
     text = f"{opening}: {unique[0]}" if any(unique) else opening
     return text if text.endswith((".", "]")) else f"{text}."

@@ -76,7 +76,8 @@ class Founding:
             classes = read_taxonomy(taxonomy or folder / TAXONOMY_FILE)
             sources = read_policies(policies or [folder / POLICY_FILE])
         names = [entry.name for entry in classes.classes]
-        for doubt in (doubt for source in sources for doubt in table_doubts(source.policy, (), (), names)):
+        doubts = (doubt for source in sources for doubt in table_doubts(source.policy, (), (), names))
+        if (doubt := next(doubts, None)) is not None:
             raise ConfigError(f"nobody could approve an answer, because {doubt.message}; {doubt.hint}")
         drafts.digests_of(sources)
         require_readable(sources, [engine_id()])

@@ -207,7 +207,7 @@ def _checked(
         "some of its rules are missing": bodies_missing(file, draft),
         "it needs another version of Comity": not any(engine in ENGINES for engine in body.engines),
     }
-    for problem in (text for text, is_found in problems.items() if is_found):
+    if problem := next((text for text, holds in problems.items() if holds), ""):
         raise ConfigError(f"the inviter's draft was not signed, because {problem}")
     return inviter, replace(file, name=body.coalition_name), draft
 

@@ -199,8 +199,9 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
         line = "Confirmed: the lists and credentials that waited count again."
     elif is_new:
         line = "Confirmed. No list or credential was waiting."
-    line += " The listed shares go on." * bool(is_new and aftermath.shares)
-    line += " Partners get copies and keys under the present rules." * is_new
+    if is_new:
+        line += " The listed shares go on." if aftermath.shares else ""
+        line += " Partners get copies and keys under the present rules."
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(aftermath)
     show_lines(value, as_json, line)
 

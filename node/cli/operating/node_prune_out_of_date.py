@@ -61,7 +61,7 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
         )
         show_lines(value | {"removed": True}, at.as_json, line, NOT_REACHED)
     else:
-        show_lines(value, at.as_json, *["Nothing was deleted. To delete them, add --yes."] * bool(due))
+        show_lines(value, at.as_json, "Nothing was deleted. To delete them, add --yes." if due else "")
     if value["left"]:
         raise typer.Exit(NEGATIVE)
 

@@ -145,7 +145,8 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
         form = replace(form, outputs=outputs, column_copies=copies)
     answer = at.hand().bridge().explain(form)
     permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
-    for version in versions[:1]:
+    if versions:
+        version = versions[0]
         # Without today's classes, only the recorded columns are known to be permitted.
         columns = [] if permits else [column_as_written(name) for name in version["columns"]]
         withheld = _beyond_permit(version) if permits else []

@@ -59,8 +59,8 @@ def renew_endings(
     warn(failures, strict=False)
     for row in (row for name in names for row in _named(known, name)):
         row.action = "let end" if lets_end else "renew"
-    for row in known if not lets_end else ():
-        if row.is_due and row.ending.is_default:
+    for row in known:
+        if not lets_end and row.is_due and row.ending.is_default:
             row.action = "renew"
     rows = [row for row in known if row.is_due or row.action != "none"]
     chosen = [row for row in rows if row.action != "none"]

@@ -180,8 +180,8 @@ def _require_known_template_and_outcomes(question: Question) -> None:
         raise ConfigError(
             f"--template {question.template!r:.80} is not exactly one of: {', '.join(templates())}"
         )
-    for outcome in set(question.outcomes) - OUTCOMES.keys():
-        raise ConfigError(f"--outcome {outcome!r:.80} is not one of: {', '.join(OUTCOMES)}")
+    if unknown_outcomes := set(question.outcomes) - OUTCOMES.keys():
+        raise ConfigError(f"--outcome {min(unknown_outcomes)!r:.80} is not one of: {', '.join(OUTCOMES)}")
 
 
 def _unknown_names(question: Question, past: PastGovernance, store: History) -> list[str]:

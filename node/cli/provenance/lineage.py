@@ -346,8 +346,9 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
 
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
-        for entry in keys if form is Format.IN_TOTO else ():
-            console.print(f"Public key (Ed25519): {entry['public']}", f"Key id: {entry['id']}")
+        if form is Format.IN_TOTO:
+            for entry in keys:
+                console.print(f"Public key (Ed25519): {entry['public']}", f"Key id: {entry['id']}")
         for entry in left_out[:LEFT_OUT_MAX]:
             console.print(f"{_why_left_out(entry)}.")
         if len(left_out) > LEFT_OUT_MAX:

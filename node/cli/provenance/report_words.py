@@ -59,8 +59,9 @@ def say_coverage(out: Console, audit: Audit, verdict: Verdict | None) -> None:
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
         out.print(coverage.in_words(is_short=bool(audit.log and audit.log.after)))
-    for gap in () if verdict else (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
-        out.print(f"  {gap}")
+    if not verdict:
+        for gap in (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+            out.print(f"  {gap}")
     for member, why in coverage.unasked.items():
         out.print(f"  {member}: {why}.")
 

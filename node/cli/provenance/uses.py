@@ -93,7 +93,9 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
     if uses.get("looks_more"):
         out.print(f"{uses['looks_more']} older looks are left out.")
     for recipient in uses.get("keys", ()):
-        who = _person(recipient["who"], own) + f" (worker {recipient['worker']})" * bool(recipient["worker"])
+        who = _person(recipient["who"], own) + (
+            f" (worker {recipient['worker']})" if recipient["worker"] else ""
+        )
         out.print(
             f"{who} was given the keys of {counted(recipient['versions'], 'version')}"
             f" {_FOR[recipient['role']]}, the last at"
@@ -125,7 +127,7 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
         how = "was given the tables" if fetched else "got copies"
         out.print(
             f"{EVERY.get(member, member)} {how} of {versions}, the last at {when(last['at'])}: {slot}, generation"
-            f" {last['generation']}{f', approved by {by}' * bool(by)}."
+            f" {last['generation']}{f', approved by {by}' if by else ''}."
         )
     if uses["copies_more"]:
         out.print(f"{uses['copies_more']} older copies are left out.")
@@ -158,11 +160,11 @@ def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
                     own_name(row["asset"], own),
                     row["versions"],
                     ", ".join(EVERY.get(member, member) for member in row["had"]),
-                    f"{row['copies_deleted']} of {'at least ' * (row['member'] != own)}{row['copied']}"
+                    f"{row['copies_deleted']} of {'' if row['member'] == own else 'at least '}{row['copied']}"
                     if row["copied"]
                     else ("-" if row["member"] == own else "none known"),
                     f"{row['deleted']} of {row['versions']}"
-                    + f", says {row['member']}" * bool(row["deleted"]),
+                    + (f", says {row['member']}" if row["deleted"] else ""),
                 )
                 for row in old
             ),

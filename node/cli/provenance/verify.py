@@ -256,9 +256,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -
         if "seen" in target:
             out.print(f"  {target['seen']} A bundle cannot show that the table is unchanged.")
         if "tier" in target:
-            signed = ", and the attested context has signed it" * (
-                target["tier"] > "1" and target["outcome"] == "promoted"
-            )
+            is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
+            signed = ", and the attested context has signed it" if is_signed else ""
             out.print(f"  It was written at trust tier {target['tier']}{signed}.")
         for name in filter(target.get, _OF_TARGET):
             out.print(f"  {_OF_TARGET[name].format(target[name])}")

@@ -55,8 +55,8 @@ class Demands:
     @classmethod
     def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> Demands:
         parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
-        for part in (part for part in parts if part not in get_args(Part)):
-            raise ConfigError(f"--require {part!r:.80} is not one of: {', '.join(get_args(Part))}")
+        if unknown := [part for part in parts if part not in get_args(Part)]:
+            raise ConfigError(f"--require {unknown[0]!r:.80} is not one of: {', '.join(get_args(Part))}")
         try:
             return cls(after, [parse_verifier(text.strip()) for text in witnesses], parts)
         except DecodeError as exc:

@@ -64,10 +64,8 @@ def say_outdated(
     for asset in outdated:
         if asset["columns"]:
             out.print(f"{asset['asset']} holds columns that {withholding}: {', '.join(asset['columns'])}")
-            out.print(
-                f"  Materialize it again{when}."
-                + " Until then, any copies at partners have them, too." * has_partners
-            )
+            copies = " Until then, any copies at partners have them, too." if has_partners else ""
+            out.print(f"  Materialize it again{when}.{copies}")
         if asset["members"]:
             out.print(
                 f"{asset['asset']} was copied for {', '.join(asset['members'])}, and this draft does not allow that."

@@ -58,7 +58,7 @@ def confirm(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, 
             (in_words(row), minute(row["at"]), row.get("rows", "-"), row["to"]) for row in rows[:SHOWN_MAX]
         ]
         table(out, ("VERSION", "MADE", "ROWS", "TO"), cells, "")
-        out.print(*[f"and {len(rows) - SHOWN_MAX:,} more"] * (len(rows) > SHOWN_MAX))
+        out.print(f"and {len(rows) - SHOWN_MAX:,} more" if len(rows) > SHOWN_MAX else "")
     if not yes and not at.can_ask:
         raise ConfigError("nothing was signed: name the version with --version, or add --yes")
     if not yes:

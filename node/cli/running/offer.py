@@ -249,8 +249,10 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     lines += [
         f"  Each answer waits for an approval by a person of the class {name}." for name in entry.approvals
     ]
-    lines += [f"  Only {', '.join(entry.askers)} may ask."] * bool(entry.askers)
-    lines += [f"  Questions about {', '.join(entry.lacks)} are declined."] * bool(entry.lacks)
+    if entry.askers:
+        lines.append(f"  Only {', '.join(entry.askers)} may ask.")
+    if entry.lacks:
+        lines.append(f"  Questions about {', '.join(entry.lacks)} are declined.")
     if offered.form is not None:
         lines += _option_lines(offered.form)
     if offered.figures_held:

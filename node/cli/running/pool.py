@@ -233,7 +233,7 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str],
     for offer in offered.offers:
         lacked = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
         reason = offer.ended or (lacked and f"it does not offer {lacked}")
-        approval = f", after an approval by {' and '.join(offer.approvals)}" * bool(offer.approvals)
+        approval = f", after an approval by {' and '.join(offer.approvals)}" if offer.approvals else ""
         gives = f"gives figures about {offer.least_group} persons or more{approval}"
         sites[offer.site] = f"would decline: {reason}" if reason else gives
     sites = {site: sites.get(site, "does not offer the table") for site in chosen or sites}
@@ -253,15 +253,15 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
         )
         columns = [(terms.person, "", "count(DISTINCT ...)", "")] if terms.person else []
         for column in terms.columns:
-            uses = (
-                ["group, filter"] * column.key
-                + ["sum, mean, variance"] * column.measure
-                + ["median, histogram"] * bool(column.edges)
-            )
+            uses = ["group, filter"] if column.key else []
+            uses += ["sum, mean, variance"] if column.measure else []
+            uses += ["median, histogram"] if column.edges else []
             uses += [f"group and filter at {', '.join(column.cutoffs)}"] if column.cutoffs else []
             columns.append((column.name, column.type, ", ".join(uses), first_of(column.values)))
         table(out, ("COLUMN", "TYPE", "USE", "VALUES"), columns, "")
-        out.print(*["Each row is one person."] * (terms.person is None), "")
+        if terms.person is None:
+            out.print("Each row is one person.")
+        out.print()
         offers = (
             (
                 offer.site,

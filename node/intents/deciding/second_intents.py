@@ -47,7 +47,8 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
         for item in group.items
     }
     for share in (part.form for part in parts if isinstance(part.form, Share)):
-        for _, asset, _, _ in sorted({slot for slots in share.crossed.values() for slot in slots} - read):
+        if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
+            _, asset, _, _ = min(newer)
             raise _rerun_refusal(f"{asset} has got a new version since the step read it")
     coalition, intent = first[0]
     if (row := coalition.store.intent(intent)) is not None:

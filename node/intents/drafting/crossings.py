@@ -201,7 +201,7 @@ class _StepCrossings:
 
 
 def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> None:
-    for unmet in unmet_by(Request("read", core, [(core, version)])):
+    if (unmet := next(unmet_by(Request("read", core, [(core, version)])), None)) is not None:
         hint = unmet.hint or f"comity why {word(version.body.asset)}"
         raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
@@ -381,7 +381,7 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
         raise Refused(
             "crossing_not_agreed",
             f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}"
-            + f". The same holds for {', '.join(others)}" * bool(others),
+            + (f". The same holds for {', '.join(others)}" if others else ""),
             409,
             f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
             f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
@@ -417,16 +417,17 @@ def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data
             # Data that are wrong or out of date lose their vouchers, too. That is then the cause to tell.
             for version in versions:
                 _require_lineage(*version)
-            for lack in filter(None, (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)):
+            lacks = (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)
+            if lack := next(filter(None, lacks), None):
                 text = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
                 raise Refused("crossing_not_agreed", text, 409, f"comity cause {lack.cause.code}")
+            copy_first = f"to pool above {core.name}, first give all members there a copy of your own input. Otherwise "
             raise Refused(
                 "crossing_not_agreed",
                 f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"
                 f" that their owners agree to a crossing into {core.name}",
                 409,
-                f"to pool above {core.name}, first give all members there a copy of your own input. Otherwise "
-                * any(core in carried_from(holder) for holder in held)
+                (copy_first if any(core in carried_from(holder) for holder in held) else "")
                 + "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
                 f" publish --type cross --to {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME",
             )

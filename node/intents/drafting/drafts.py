@@ -250,7 +250,7 @@ def draft(core: CoalitionCore, form: StepForm, defaults: Defaults, way: Way = "s
         return sha256(encode(asked))
 
     dedup = equal(code)
-    # Until release 9728908 the bridge named the code of the evidence, with files that nothing uses.
+    # In version 0.1.0 the bridge named the code of the evidence, with files that nothing uses.
     before = equal(id_in_form(form.context.code, "context.code")) if form.context is not None else dedup
     now = core.clock.now()
     # A withdrawn intent stays withdrawn. An equal one within the same second differs from it by its `expires`.
@@ -416,8 +416,9 @@ def _require_partitions(asset: str, partitions: list[str]) -> None:
     try:
         msgspec.convert(partitions, list[Partition])
     except msgspec.ValidationError as exc:
-        for partition in partitions if len(partitions) > 1 else ():
-            _require_partitions(asset, [partition])
+        if len(partitions) > 1:
+            for partition in partitions:
+                _require_partitions(asset, [partition])
         bound = (
             "a record names one in at most 255 characters, without line breaks and others that are not seen"
         )
@@ -442,7 +443,8 @@ def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...
     """The newest promoted actuation of every governed input that a realm can see."""
     kept = columns_made(core, form.outputs)
     newest, missing = versions_read(core, ((slot.asset, slot.partition) for slot in form.inputs), realm, kept)
-    for asset, partition in missing[:1]:
+    if missing:
+        asset, partition = missing[0]
         require_up_to_date(core, asset, partition, realm, kept)
         slot = f"partition {partition!r} of {asset}" if partition else asset
         others = sorted({name for name, _ in missing} - {asset})

@@ -183,7 +183,9 @@ def withdraw_overtaken(core: CoalitionCore) -> list[bytes]:
     waited_for = {step.intent for held in held_runs(core) for step in held.steps}
     before = core.clock.now() - WAITED_FOR_S
     withdrawn: list[bytes] = []
-    for tracked in () if core.is_set_back else core.requester.under_way():
+    if core.is_set_back:
+        return withdrawn
+    for tracked in core.requester.under_way():
         intent = tracked.intent
         if tracked.standing not in UNDECIDED:
             continue

@@ -187,12 +187,10 @@ def note_refusals(
 ) -> None:
     """Remember the refused steps of a run that nobody started by hand."""
     for unit, decision in answers:
-        if form.recurring and decision.outcome == "refuse" and decision.intent:
-            parts = drafted(core, step_form(form, unit), defaults)
-            for first in parts[:1]:
-                repeats.note(
-                    first.chosen.draft.dedup, bytes.fromhex(decision.intent), core.clock.now(), _basis(parts)
-                )
+        is_refused = form.recurring and decision.outcome == "refuse" and decision.intent
+        if is_refused and (parts := drafted(core, step_form(form, unit), defaults)):
+            dedup = parts[0].chosen.draft.dedup
+            repeats.note(dedup, bytes.fromhex(decision.intent), core.clock.now(), _basis(parts))
 
 
 def explain_unit(

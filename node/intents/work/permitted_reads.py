@@ -54,8 +54,9 @@ def clear_for_reader(request: Request[U]) -> Cleared[U]:
         reason = reason_of(first)
         if request.receiver and first.core is not request.core:
             reason = "its writer's node holds it back. Ask its writer why"
-        for core, version in request.versions if request.receiver else ():
-            note_held_back(core, version, request.receiver)
+        if request.receiver:
+            for core, version in request.versions:
+                note_held_back(core, version, request.receiver)
         asset = first.asset or request.versions[0][1].body.asset
         what = "is not given" if request.use == "fetch" else "gets no key"
         raise Refused(_code_for(request.use), f"{asset} {what}: {reason}") from None

@@ -85,8 +85,8 @@ def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
     if not partners:
         text = f"the coalition {core.name} has no other member"
         raise Refused("form_invalid", text, 422, "invite a partner first: comity coalition invite --help")
-    for name in sorted(set(names) - partners):
-        text = f"{named(name)} is not a partner in {core.name}"
+    if others := set(names) - partners:
+        text = f"{named(min(others))} is not a partner in {core.name}"
         raise Refused("form_invalid", text, 422, f"the partners are {', '.join(sorted(partners))}")
     return set(names) or partners
 
