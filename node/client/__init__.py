@@ -88,7 +88,7 @@ __all__ = [
     "worker_access",
 ]
 
-_MODULES: Final = ("node_errors", "connections", "forms", "node_client", "governance_forms", "launch_forms")
+_MODULES: Final = ("node_errors", "connections", "node_client", "forms", "governance_forms", "launch_forms")
 """The modules that have these names. Those that import much come last."""
 
 

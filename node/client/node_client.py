@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.column_forms import ComparedColumns, ContactColumns
 from comity.node.client.connections import (
     AT_A_WORKER,
     NODE_VARIABLE,
@@ -32,36 +31,6 @@ from comity.node.client.connections import (
     UnixAddress,
     WorkerAccess,
 )
-from comity.node.client.export_forms import Exports, ReturnedColumns
-from comity.node.client.forms import (
-    ActuationAnswer,
-    ActuationForm,
-    CheckAnswer,
-    CheckForm,
-    DiscardAnswer,
-    DiscardForm,
-    ExplainAnswer,
-    FailureAnswer,
-    FailureForm,
-    GovernanceForm,
-    PartnerAsset,
-    PublishedForm,
-    ReadAnswer,
-    ReadForm,
-    RefusalAnswer,
-    RefusalForm,
-    StartAnswer,
-    StartForm,
-    StepAnswer,
-    StepForm,
-    TableReadAnswer,
-    TableReadForm,
-    VerificationAnswer,
-    VerificationForm,
-    WithdrawalAnswer,
-    WithdrawalForm,
-)
-from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
     HINTS,
@@ -85,7 +54,37 @@ if TYPE_CHECKING:
         WaitingIntent,
     )
     from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
+    from comity.node.client.column_forms import ComparedColumns, ContactColumns
     from comity.node.client.ending_forms import Ending
+    from comity.node.client.export_forms import Exports, ReturnedColumns
+    from comity.node.client.forms import (
+        ActuationAnswer,
+        ActuationForm,
+        CheckAnswer,
+        CheckForm,
+        DiscardAnswer,
+        DiscardForm,
+        ExplainAnswer,
+        FailureAnswer,
+        FailureForm,
+        GovernanceForm,
+        PartnerAsset,
+        PublishedForm,
+        ReadAnswer,
+        ReadForm,
+        RefusalAnswer,
+        RefusalForm,
+        StartAnswer,
+        StartForm,
+        StepAnswer,
+        StepForm,
+        TableReadAnswer,
+        TableReadForm,
+        VerificationAnswer,
+        VerificationForm,
+        WithdrawalAnswer,
+        WithdrawalForm,
+    )
     from comity.node.client.governance_answers import (
         Coalition,
         CredentialEntry,
@@ -117,6 +116,7 @@ if TYPE_CHECKING:
         ReleaseAnswer,
         ReleaseForm,
     )
+    from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
     from comity.node.client.launch_forms import (
         EndedRunAnswer,
         EndedRunForm,
@@ -255,23 +255,33 @@ class NodeClient:
 
     def submit_step(self, form: StepForm) -> StepAnswer:
         """Submit a step's intent, or find it again. This waits up to `form.wait_s` seconds for a decision."""
+        from comity.node.client.forms import StepAnswer
+
         return self._post("/v1/steps", form, StepAnswer, wait_s=form.wait_s)
 
     def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
         """The state of an intent. This waits up to `wait_s` seconds until the step can go on or has ended."""
+        from comity.node.client.forms import StepAnswer
+
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepAnswer, wait_s=wait_s)
 
     def compared_columns(self, intent: str) -> ComparedColumns:
         """The classed columns of a permitted step's inputs."""
+        from comity.node.client.column_forms import ComparedColumns
+
         return self._get(f"/v1/steps/{_quoted(intent)}/columns", ComparedColumns)
 
     def contact_columns(self, form: ContactColumns) -> ContactColumns:
         """Name the columns of an output in audit mode whose values look personal."""
+        from comity.node.client.column_forms import ContactColumns
+
         return self._post("/v1/contact-columns", form, ContactColumns)
 
     def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
         """Note the columns that a step has returned for an export."""
+        from comity.node.client.export_forms import ReturnedColumns
+
         return self._post("/v1/returned-columns", form, ReturnedColumns)
 
     def endings(self) -> list[Ending]:
@@ -282,10 +292,14 @@ class NodeClient:
 
     def exports(self) -> Exports:
         """The own exports with their kept, replaced, withheld and undecided columns."""
+        from comity.node.client.export_forms import Exports
+
         return self._get("/v1/exports", Exports)
 
     def read(self, form: ReadForm) -> ReadAnswer:
         """Have the node verify an input's bytes before you deserialise them."""
+        from comity.node.client.forms import ReadAnswer
+
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadAnswer)
 
     def launch(self, form: LaunchForm) -> LaunchAnswer:
@@ -312,42 +326,62 @@ class NodeClient:
 
     def start(self, form: StartForm) -> StartAnswer:
         """Begin the work on one output. Raises `NotPermittedError` if the permit no longer allows it."""
+        from comity.node.client.forms import StartAnswer
+
         return self._post("/v1/starts", form, StartAnswer)
 
     def actuate(self, form: ActuationForm) -> ActuationAnswer:
         """Record a result. The answer has the sidecar to store beside it."""
+        from comity.node.client.forms import ActuationAnswer
+
         return self._post("/v1/actuations", form, ActuationAnswer)
 
     def discard(self, form: DiscardForm) -> DiscardAnswer:
         """Record a staged result that is not promoted, and why."""
+        from comity.node.client.forms import DiscardAnswer
+
         return self._post("/v1/discards", form, DiscardAnswer)
 
     def check(self, form: CheckForm) -> CheckAnswer:
         """Record the result of a check on a version."""
+        from comity.node.client.forms import CheckAnswer
+
         return self._post("/v1/checks", form, CheckAnswer)
 
     def published(self, form: PublishedForm) -> GovernanceForm:
         """Record that partners get a copy of a version. The answer is the governance state of the version."""
+        from comity.node.client.forms import GovernanceForm
+
         return self._post("/v1/publications", form, GovernanceForm)
 
     def refused(self, form: RefusalForm) -> RefusalAnswer:
         """Say why the bridge has refused a step by itself, for `why`."""
+        from comity.node.client.forms import RefusalAnswer
+
         return self._post("/v1/refusals", form, RefusalAnswer)
 
     def table_read(self, form: TableReadForm) -> TableReadAnswer:
         """The governed assets in a table that a step has not declared."""
+        from comity.node.client.forms import TableReadAnswer
+
         return self._post("/v1/table-reads", form, TableReadAnswer)
 
     def failed(self, form: FailureForm) -> FailureAnswer:
         """Say that work has failed without a result, for OpenLineage."""
+        from comity.node.client.forms import FailureAnswer
+
         return self._post("/v1/failures", form, FailureAnswer)
 
     def keys(self, form: KeysForm) -> KeysAnswer:
         """The keys of sealed inputs. The node asks their writers."""
+        from comity.node.client.key_forms import KeysAnswer
+
         return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
 
     def sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Those of some versions of this organization that a policy seals."""
+        from comity.node.client.key_forms import SealedVersions
+
         return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
@@ -385,6 +419,8 @@ class NodeClient:
         `tier` is the trust tier to suppose, from 0 to 3. None supposes that of a governed step, or of the form's
         context.
         """
+        from comity.node.client.forms import ExplainAnswer
+
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/explanations{query}", form, ExplainAnswer)
 
@@ -396,7 +432,10 @@ class NodeClient:
 
     def partner_assets(self, *, out_of_date: bool = False) -> list[PartnerAsset]:
         """The assets that partners publish, as this node has verified them; perhaps with those that are out of date."""
-        return self._get("/v1/partner-assets" + "?out_of_date=true" * out_of_date, list[PartnerAsset])
+        from comity.node.client.forms import PartnerAsset
+
+        query = "?out_of_date=true" if out_of_date else ""
+        return self._get(f"/v1/partner-assets{query}", list[PartnerAsset])
 
     # Reader
 
@@ -504,6 +543,7 @@ class NodeClient:
 
     def explain_under(self, draft: DraftForm, form: StepForm, tier: int | None = None) -> ExplainAnswer:
         """Explain a step as if a draft of policies were in force. `tier` is as in `explain`."""
+        from comity.node.client.forms import ExplainAnswer
         from comity.node.client.governance_forms import StepTrialForm
 
         query = "" if tier is None else f"?tier={tier}"
@@ -547,14 +587,20 @@ class NodeClient:
 
     def verify_version(self, form: VerificationForm) -> VerificationAnswer:
         """Report what somebody found in a version. The node signs for the organization."""
+        from comity.node.client.forms import VerificationAnswer
+
         return self._post("/v1/verifications", form, VerificationAnswer)
 
     def withdraw_verification(self, form: WithdrawalForm) -> WithdrawalAnswer:
         """Withdraw a report of this node about a version."""
+        from comity.node.client.forms import WithdrawalAnswer
+
         return self._post("/v1/verifications/withdrawals", form, WithdrawalAnswer)
 
     def withdraw_intent(self, form: WithdrawalForm) -> WithdrawalAnswer:
         """Withdraw an undecided intent of this node."""
+        from comity.node.client.forms import WithdrawalAnswer
+
         return self._post("/v1/intents/withdrawals", form, WithdrawalAnswer)
 
     def withheld(self, asset: str = "", skip: int = 0) -> WithheldPage:

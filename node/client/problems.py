@@ -9,6 +9,8 @@ from typing import Final
 from comity.protocol.errors import ComityError
 from comity.protocol.writing.identifiers import DIGEST_BYTES
 
+NAME_BYTES_MAX: Final = 1_024
+"""The size of a name that `why` is asked about: an asset with its partition."""
 NAMED_MAX: Final = 16
 """Names of one kind that a message lists."""
 

@@ -2,6 +2,7 @@
 
 Signs for the commands with the key of an organization, a person or an agent, and delivers the records.
 A record is written to a file, published through the local node, or both.
+Keys and records are imported where they are used: a command that only reads starts without them.
 """
 
 from __future__ import annotations
@@ -15,29 +16,26 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from comity.attestation.authority.authoring import Author
 from comity.node.clock import SystemClock
-from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY, Home, find_home
-from comity.node.home.keystore import Passphrase, author_from_key, companion, load_public
 from comity.node.home.private_files import PUBLIC, read_file, write_file
-from comity.node.home.remembered_devices import recalled, remembered, salt_secret
-from comity.node.home.signing_devices import Device, KeyName, key_place
-from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.writing import spelling
-from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.envelope import SignedRecord, decode_record
 from comity.protocol.writing.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
 from comity.protocol.writing.spelling import with_article
 
 if TYPE_CHECKING:
+    from comity.attestation.authority.authoring import Author
     from comity.node.client import NodeClient
     from comity.node.client.node_client import Role
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.home.keystore import Passphrase
+    from comity.node.home.signing_devices import Device, KeyName
+    from comity.protocol.bodies.governance import Credential
+    from comity.protocol.writing.envelope import SignedRecord
 
 F = TypeVar("F", bound=Form)
 
@@ -98,7 +96,7 @@ class Hand:
     is_named: bool = True
     asks: str = ""
     resumes: bool = False
-    places: dict[object, Path | Device] = field(default_factory=dict[object, Path | Device], compare=False)
+    places: dict[object, Path | Device] = field(default_factory=dict[object, Any], compare=False)
 
     @classmethod
     def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
@@ -143,6 +141,8 @@ class Hand:
 
     def coalition(self) -> CoalitionFile:
         """Raises: ConfigError: the home belongs to no coalition."""
+        from comity.node.coalition.coalition_file import read_coalition
+
         self.require_made()
         if not self.home.coalition.exists():
             raise ConfigError(
@@ -163,7 +163,7 @@ class Hand:
         Raises:
             ConfigError: the coalition's file cannot be read.
         """
-        # Most commands do without it.
+        from comity.node.coalition.coalition_file import read_coalition
         from comity.node.coalition.founding import epoch_of
 
         if self.home.has_several:
@@ -187,6 +187,11 @@ class Hand:
         Raises:
             ConfigError: the key is not here.
         """
+        from comity.attestation.authority.authoring import Author
+        from comity.node.home.keystore import author_from_key
+        from comity.node.home.remembered_devices import salt_secret
+        from comity.node.home.signing_devices import Device
+
         self.require_made()
         path = self._usual_key(coalition) if key is None else self.place(key)
         if isinstance(path, Device):
@@ -200,12 +205,19 @@ class Hand:
 
     def place(self, key: KeyName) -> Path | Device:
         """The file or the device that a name means."""
+        from comity.node.home.signing_devices import key_place
+
         if key not in self.places:
             self.places[key] = key_place(key)
         return self.places[key]
 
     def _usual_key(self, coalition: bytes | None) -> Path | Device:
         """The key in the home, or a remembered one. The keys in force decide, and first the one on the card."""
+        from comity.node.coalition.cards import read_card
+        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.home.keystore import companion, load_public
+        from comity.node.home.remembered_devices import recalled, remembered
+
         path, known = self.home.key(ORGANIZATION_KEY), remembered(self.home)
         if not known:
             return path
@@ -229,6 +241,8 @@ class Hand:
         Raises:
             ConfigError: the key is not the one that the credential names.
         """
+        from comity.node.home.keystore import author_from_key
+
         body = credential_body(credential)
         author = author_from_key(
             key,
@@ -407,6 +421,8 @@ def write_record(out: Path, record: SignedRecord) -> None:
 
 def decoded(data: bytes, source: str) -> SignedRecord:
     """Raises: ConfigError: the bytes are no signed record. The message begins with `source`."""
+    from comity.protocol.writing.envelope import decode_record
+
     try:
         return decode_record(data)
     except DecodeError as exc:
@@ -415,11 +431,15 @@ def decoded(data: bytes, source: str) -> SignedRecord:
 
 def credential_body(record: SignedRecord) -> Credential:
     """Raises: ConfigError: the record is not a credential."""
+    from comity.protocol.bodies.governance import Credential
+
     return body_of(record, Credential, "a credential")
 
 
 def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
     """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
+    from comity.protocol.writing.body_decoding import decode_body
+
     name = f"record {record.id.hex()[:16]}"
     try:
         body: Form = decode_body(record)

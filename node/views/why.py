@@ -30,7 +30,7 @@ from comity.node.clearance.clearing import why_not_read
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.forms import RefusalForm, TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.client.problems import Refused, first_of
+from comity.node.client.problems import NAME_BYTES_MAX, Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
@@ -92,8 +92,6 @@ NEAR_MAX: Final = 3
 """The number of similar names to offer if nothing is found."""
 NEAR_AMONG_MAX: Final = 500
 """The number of newest intents, and of heads below each trust domain, among which similar names are looked for."""
-NAME_BYTES_MAX: Final = 1_024
-"""The size of a name: an asset with its partition."""
 REFUSALS_SHOWN_MAX: Final = 3
 
 
@@ -571,7 +569,7 @@ def _explain(
         "code_before": code_before,
         "codes": codes,
         "statements": _statements(core, subject, record.body, decided) if decided is not None else {},
-        "vouched": vouched_under(core, permit.body, subject.name * (subject.kind == "asset"))
+        "vouched": vouched_under(core, permit.body, subject.name if subject.kind == "asset" else "")
         if permit
         else [],
     }

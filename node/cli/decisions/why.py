@@ -39,12 +39,13 @@ from comity.node.cli.terminal.invocation import Verbatim, running
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import short, slot_of, statement_text, term, when
-from comity.node.client.problems import first_of
+from comity.node.client.problems import NAME_BYTES_MAX, first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_sentence
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.writing.spelling import AssetName, has_member
 
 if TYPE_CHECKING:
     from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
@@ -123,8 +124,6 @@ def why(
     With [bold]--subject[/bold] it searches the assets whose metadata comity/subject names a column. The status is 1 if
     an index is missing or was changed.
     """
-    from comity.node.views.why import NAME_BYTES_MAX
-
     if max(len(what), len(column)) > NAME_BYTES_MAX:
         raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
     if column and (subject is not None or not what):
@@ -318,8 +317,9 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
     for cause in reasons.get("unvouched", ()):
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
-    for cause in reasons.get("barred", ()) if reasons["wrong"] is None else ():
-        out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
+    if reasons["wrong"] is None:
+        for cause in reasons.get("barred", ()):
+            out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
     _say_wrong(out, reasons)
     if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
@@ -327,11 +327,10 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
         out.print(f"  {_why_governed(reasons)}")
     elif not reasons["governed"] or reasons["intents"]:
         return
-    elif reasons["name"].startswith(f"{reasons['member']}/"):
+    elif has_member(reasons["name"], [reasons["member"]]):
         out.print("  This dry run shows what would be decided:")
-        path = reasons["name"].partition("/")[2] + (
-            f"@{reasons['partition']}" if reasons["partition"] else ""
-        )
+        path = AssetName.of_id(reasons["name"]).path
+        path += f"@{reasons['partition']}" if reasons["partition"] else ""
         out.print(f"    comity intent explain --asset {word(path)}")
     else:
         out.print(
@@ -532,11 +531,12 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
         out.print(
             "  nobody was asked yet: the node starts, or waits at most 30 s for the device of COMITY_ATTESTER"
         )
-    for member, vote in asked.get("votes", {}).items() if not is_unasked else ():
-        if vote in VOTES:
-            out.print(f"  {member}: {vote}")
-            continue
-        say_term(out, f"{member} gave no vote:", {"code": vote}, "", ("decline",), asked)
+    if not is_unasked:
+        for member, vote in asked.get("votes", {}).items():
+            if vote in VOTES:
+                out.print(f"  {member}: {vote}")
+                continue
+            say_term(out, f"{member} gave no vote:", {"code": vote}, "", ("decline",), asked)
     for cause in asked.get("causes", ()):
         say_term(out, because_open(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked)
     for need in asked.get("needs", ()):
@@ -556,7 +556,8 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
         if not shows_all and not full:
             continue
         out.print(
-            f"  evidence: {evidence['type']}, tier {evidence['tier']}{', fresh' * (evidence['freshness'] == 'fresh')}"
+            f"  evidence: {evidence['type']}, tier {evidence['tier']}"
+            + (", fresh" if evidence["freshness"] == "fresh" else "")
         )
         say_checks(out, [line for line in evidence["lines"] if shows_all or line["check"] == "image"])
 
@@ -598,8 +599,9 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
             for cause in row["discarded"]:
                 say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, request["intent"])
             # The marks of the version that the answer begins with are printed there.
-            for mark in () if is_newest else row["marks"]:
-                out.print(f"    tainted: {mark['message']}")
+            if not is_newest:
+                for mark in row["marks"]:
+                    out.print(f"    tainted: {mark['message']}")
             if row["wrong"] is not None and reasons["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
                 _say_why_wrong(out, row["wrong"])

@@ -1,0 +1,99 @@
+"""The CPU time of commands that should answer at once, beside Python's import of the library that each needs anyway.
+
+A command and its floor take turns. All commands ask one node, which has recorded one asset. The first round does not
+count. `scripts/bench cost` has the same ratio for Dagster.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import resource
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+from typing import Final
+
+from benches.figures import figure, lines, machine, spread
+
+COMITY: Final = [str(Path(sys.executable).with_name("comity"))]
+FLOORS: Final = {name: [sys.executable, "-c", f"import {name}"] for name in ("typer", "pandas")}
+COMMANDS: Final = {
+    "why": ([*COMITY, "why", "first"], "typer"),
+    "waiting": ([*COMITY, "waiting"], "typer"),
+    "node status": ([*COMITY, "node", "status"], "typer"),
+    "lineage show": ([*COMITY, "lineage", "show", "first"], "typer"),
+    "decision list": ([*COMITY, "decision", "list"], "typer"),
+    "verify": ([*COMITY, "verify", "first.bundle", "--roots", "node/roots.toml"], "typer"),
+    "script": ([sys.executable, "step.py", "again"], "pandas"),
+}
+"""Each command, with its floor."""
+STEP: Final = """\
+import sys
+
+import pandas as pd
+
+import comity
+
+with comity.step(outputs=[sys.argv[1]]) as step:
+    step.write(sys.argv[1], pd.DataFrame({"value": [1, 2, 3]}))
+"""
+
+
+def cpu_of(command: list[str], place: str) -> float:
+    environment = os.environ | {"COMITY_HOME": f"{place}/node", "OPENBLAS_NUM_THREADS": "1"}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run(command, cwd=place, env=environment, check=True, capture_output=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def measured(rounds: int) -> dict[str, list[float]]:
+    """The ratios of each command, and the seconds of each floor."""
+    taken = defaultdict[str, list[float]](list)
+    with tempfile.TemporaryDirectory(prefix="comity-bench-", dir="/tmp") as place:
+        Path(place, "step.py").write_text(STEP, encoding="utf-8")
+        cpu_of([*COMITY, "init", "clinic.example", "--closed"], place)
+        cpu_of([*COMITY, "node", "start", "--detach"], place)
+        try:
+            cpu_of([sys.executable, "step.py", "first"], place)
+            cpu_of([*COMITY, "lineage", "export", "first", "--out", "first.bundle"], place)
+            for turn in range(rounds + 1):
+                print(f"round {turn} of {rounds}", file=sys.stderr)
+                for name, (command, floor) in COMMANDS.items():
+                    own, plain = cpu_of(command, place), cpu_of(FLOORS[floor], place)
+                    if turn:
+                        taken[name].append(own / plain)
+                        taken[floor].append(plain)
+        finally:
+            cpu_of([*COMITY, "node", "stop"], place)
+    return taken
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "scripts/bench startup", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--rounds", type=int, default=9, help="turns of each command (default: 9)")
+    options, load = parser.parse_args(), os.getloadavg()[0]
+    taken = measured(options.rounds)
+    medians = {name: statistics.median(values) for name, values in taken.items()}
+    figures = [
+        figure(name, medians[name] * medians[floor], "s", medians[floor])
+        for name, (_, floor) in COMMANDS.items()
+    ]
+    if not options.json:
+        print(lines(figures), "ratios as least, median, most:", sep="\n")
+        print(*(f"{name:>20}  {spread(taken[name])}" for name in COMMANDS), sep="\n")
+    print(
+        json.dumps({"bench": "startup", "machine": machine(load, options.rounds, taken), "figures": figures})
+    )
+
+
+if __name__ == "__main__":
+    main()
