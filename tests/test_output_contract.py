@@ -6,7 +6,6 @@ Each way has to leave the same values with the same classes, or give the same re
 
 from __future__ import annotations
 
-import os
 import re
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -157,7 +156,6 @@ EXPORTS = {
     "remarks": Case("id, note", REMARKS, FOUND, lines='keep = ["id", "note"]'),
 }
 """The three locks: the list, the class, and the values."""
-CHOSEN = dict(list(CASES.items())[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3]) | EXPORTS
 CASES |= EXPORTS
 TYPES = {"pair": "(id int, email text)", "wards": f"enum ('A', '{SECRET}')"}
 CLASSES = """[column_classes.health]
@@ -186,7 +184,7 @@ class Clinic:
     def __init__(self, node, folder):
         self.node, self.folder, self.data = node, folder, node.home / "data"
         self.agent = agent(node, "--read", "**", "--asset", "out/**")
-        for case in CHOSEN:
+        for case in CASES:
             with step(node, outputs=[f"raw/{case}"], store=self.data) as block:
                 block.write(f"raw/{case}", table_of(CASES[case].sql))
 
@@ -331,7 +329,7 @@ class Clinic:
         files = {}
         with duckdb.connect(self.folder / "dbt/study.duckdb") as connection:
             connection.execute("create schema main_out")
-            for name, case in CHOSEN.items():
+            for name, case in CASES.items():
                 config = (
                     "{{{{ config(schema='{}', materialized='{}', on_schema_change='append_new_columns') }}}} "
                 )
@@ -403,9 +401,6 @@ REPLACING = (
 )
 IN_SPARK = ("query_spark", "frame_saved")
 
-COSTLY = pytest.mark.thorough(
-    "tests/steps/permits/test_every_caller.py has models and files, without their processes"
-)
 REDUCED_BY_DBT = {
     "older": [{"id": 0}, {"id": 1}],
     "older_struct": [{"id": 0}, {"id": 1}],
@@ -437,11 +432,7 @@ def clinic(tmp_path_factory):
 @pytest.mark.xdist_group("dbt")
 @pytest.mark.parametrize(
     ("case", "way"),
-    [
-        pytest.param(name, way, marks=[COSTLY] * (way in ("dbt", "command") and name not in EXPORTS))
-        for name, case in CHOSEN.items()
-        for way in APPENDING + REPLACING * (not case.older)
-    ],
+    [(name, way) for name, case in CASES.items() for way in APPENDING + REPLACING * (not case.older)],
 )
 def test_each_way_leaves_the_same_values_and_classes_or_refuses_alike(clinic, case, way):
     permitted = REDUCED_BY_DBT[case] if way == "dbt" and case in REDUCED_BY_DBT else CASES[case].permitted

@@ -138,7 +138,6 @@ def test_a_node_that_was_lost_goes_on_from_a_backup_and_contradicts_nothing(
     assert answer.votes[NORTH] == "execute"
 
 
-@pytest.mark.thorough("the test of a backup from before a theft replaces this key too")
 def test_a_stolen_key_of_a_node_counts_no_more_and_its_node_goes_on(
     coalition: dict[str, Organization],
 ) -> None:
