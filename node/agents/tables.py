@@ -47,7 +47,7 @@ from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.writing.identifiers import PRODUCTION, AssetId, member_of, sha256
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
 from comity.protocol.writing.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64
@@ -101,7 +101,7 @@ class Table:
             if obligations not in by_version:
                 by_version.append(obligations)
         met = [term for term in union(*by_version) if all(term in claimed for claimed in by_version)]
-        path = self.asset.partition("/")[2]
+        path = AssetName.of_id(self.asset).path
         terms = list(map(obligation_for_bridge, met))
         groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
         others = [term for term in terms if term not in groups]

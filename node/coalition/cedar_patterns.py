@@ -8,6 +8,7 @@ from comity.attestation.policy.releases import class_within
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.deciding.extracts import EXTRACTS
 from comity.protocol.writing.identifiers import patterns_overlap
+from comity.protocol.writing.spelling import parts_of
 
 
 def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str, below: str = "") -> str:
@@ -38,15 +39,15 @@ def _like(parts: Sequence[str], name: str) -> str:
 
 def _surely(pattern: str, name: str) -> str:
     """True only for assets of the pattern: no single star stands for two parts."""
-    parts = pattern.split("/")
-    end = len(pattern.rstrip("*/").split("/")) - 1 if parts[-1] == "**" else len(parts)
+    parts = parts_of(pattern)
+    end = len(parts_of(pattern.rstrip("*/"))) - 1 if parts[-1] == "**" else len(parts)
     longer = ([*parts[:place], "*", *parts[place:]] for place in range(end) if parts[place] == "*")
     return " && ".join(dict.fromkeys([_like(parts, name), *(f"!({_like(other, name)})" for other in longer)]))
 
 
 def _possibly(pattern: str, name: str) -> str:
     """True for all assets of the pattern. Below `**`, its words can stand again."""
-    parts = pattern.split("/")
+    parts = parts_of(pattern)
     if parts[-1] != "**" or "*" not in parts:
         return _surely(pattern, name)
     words = [part for part in parts[parts.index("*") : -1] if part != "*"]

@@ -31,7 +31,7 @@ from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.deciding.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import column_spelled, pattern_spelled
+from comity.protocol.writing.spelling import AssetName, column_spelled, parts_of, pattern_spelled
 from comity.protocol.writing.toml_values import quote
 
 RULES_FILE: Final = "policy.cedar"
@@ -366,14 +366,16 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     is_closed = bool(policy.closed)
     _, notable = proposed_files(tables, (), is_closed=is_closed)
     proposals = {proposal.table.asset: proposal for proposal in notable}
-    paths = [(entry.pattern.partition("/")[2], entry) for entry in policy.entries()]
+    paths = [(AssetName.of_id(entry.pattern).path, entry) for entry in policy.entries()]
     named = {path for path, _ in paths}
     wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
     entries, added = list[str](), list[Proposal]()
     for table in tables:
         asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
         entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
-        if asset.partition("/")[2] in named or (entry is not None and _wildcard_suffices(entry, proposal)):
+        if AssetName.of_id(asset).path in named or (
+            entry is not None and _wildcard_suffices(entry, proposal)
+        ):
             continue
         entries.append(proposal.entry(_WILDCARD_KEYS) if proposal is not None else _entry(table.asset))
         added += [proposal] if proposal is not None else []
@@ -414,9 +416,9 @@ def _covering_paths(written: Collection[str], read: Collection[str]) -> Iterator
         return
     inside: defaultdict[str, tuple[list[str], list[str]]] = defaultdict(lambda: ([], []))
     for assets, place in ((written, 0), (read, 1)):
-        for name, slash, rest in (asset.partition("/") for asset in sorted(assets)):
-            if slash:
-                inside[name][place].append(rest)
+        for name, *rest in map(parts_of, sorted(assets)):
+            if rest:
+                inside[name][place].append("/".join(rest))
             elif place == 0:
                 yield name
     for name, (written_there, read_there) in inside.items():

@@ -26,6 +26,7 @@ from comity.node.home.private_files import read_toml
 from comity.protocol.bodies.governance import Member, Policy, Taxonomy
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.toml_document import Key, TomlDocument, nearest
 
 _NEAR: Final = 0.75
@@ -96,19 +97,21 @@ def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWa
     """
     # By the other parts of a path, or of its beginning: the known parts in one place.
     known: defaultdict[tuple[object, ...], set[str]] = defaultdict(set)
-    for parts in {tuple(asset.split("/")[1:]) for asset in assets}:
+    for parts in {AssetName.of_id(asset).parts for asset in assets}:
         for end in range(1, len(parts) + 1):
             for place in range(end):
                 known[parts[:place], parts[place + 1 : end], end == len(parts)].add(parts[place])
-    listed = [(file, [rule.pattern for rule in read_policy(file).policy.assets]) for file in files]
-    named = {pattern.partition("/")[2] for _, patterns in listed for pattern in patterns}
+    listed = [
+        (file, [AssetName.of_id(rule.pattern) for rule in read_policy(file).policy.assets]) for file in files
+    ]
+    named = {pattern.path for _, patterns in listed for pattern in patterns}
     return [
         warning_at(
             read_toml(file, FILE_BYTES_MAX),
             ("assets", index, "pattern"),
             "pattern_unmatched",
-            f"{pattern} matches no asset that the node knows",
-            f"did you mean {pattern.partition('/')[0]}/{meant}?",
+            f"{pattern.id} matches no asset that the node knows",
+            f"did you mean {pattern.member}/{meant}?",
         )
         for file, patterns in listed
         for index, pattern in enumerate(patterns)
@@ -116,12 +119,14 @@ def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWa
     ]
 
 
-def _path_meant(pattern: str, known: Mapping[tuple[object, ...], set[str]], named: Collection[str]) -> str:
+def _path_meant(
+    pattern: AssetName, known: Mapping[tuple[object, ...], set[str]], named: Collection[str]
+) -> str:
     """The path that a pattern probably means; empty if the pattern matches a known asset, or is like none."""
-    parts = tuple(pattern.split("/")[1:])
-    wildcard = parts[-1:] if parts and "*" in parts[-1] else ()
+    parts = pattern.parts
+    wildcard = parts[-1:] if "*" in parts[-1] else ()
     path = parts[: len(parts) - len(wildcard)]
-    if not path or path[-1] in known.get((path[:-1], (), not wildcard), ()):
+    if not any(path) or path[-1] in known.get((path[:-1], (), not wildcard), ()):
         return ""
     for place, part in enumerate(path):
         before, after = path[:place], path[place + 1 :]

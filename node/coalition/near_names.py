@@ -9,7 +9,7 @@ from typing import Final
 
 from comity.node.coalition.protections import Comparison
 from comity.protocol.bodies.governance import Policy
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written, parts_of
 
 _LETTERS_MIN: Final = 5
 """Shorter names are often one letter apart, such as `cars` and `cats`."""
@@ -21,31 +21,33 @@ class NearNames:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._parts = defaultdict[str, set[str]](set)
-        for part in {part for entry in policy.assets for part in entry.pattern.split("/")[1:]} - {"*", "**"}:
+        parts = {part for entry in policy.assets for part in AssetName.of_id(entry.pattern).parts}
+        for part in parts - {"", "*", "**"}:
             for key in _shortened(part):
                 self._parts[key].add(part)
 
     def has_entry(self, asset: str) -> bool:
         """Whether an entry names the whole path of an asset."""
-        return any(entry.pattern in (asset, f"*/{asset.partition('/')[2]}") for entry in self._policy.assets)
+        exact = (asset, f"*/{AssetName.of_id(asset).path}")
+        return any(entry.pattern in exact for entry in self._policy.assets)
 
     def warnings(self, asset: str) -> Iterator[str]:
         for typed, meant in self._corrections(asset):
             own, entry = self._policy.entry_for(asset), self._policy.entry_for(meant)
             if entry is None or entry is own:
                 continue
-            if own is not None and typed in own.pattern.split("/"):
+            if own is not None and typed in parts_of(own.pattern):
                 continue
             if missed := Comparison(self._policy, self._policy).lost_by_name(meant, asset):
                 yield (
-                    f"{assets_as_written(asset.partition('/')[2])} nearly matches the stricter entry"
+                    f"{AssetName.of_id(asset).written_path} nearly matches the stricter entry"
                     f" {assets_as_written(entry.pattern)}, which would: {'; '.join(missed)}. Correct the name, or give"
                     " the asset its own entry in the policy"
                 )
 
     def _corrections(self, asset: str) -> Iterator[tuple[str, str]]:
         """Each part of a name that may be mistyped, with the whole name after its correction."""
-        parts = asset.split("/")
+        parts = parts_of(asset)
         for place, part in enumerate(parts[1:], 1):
             alike = {other for key in _shortened(part) for other in self._parts.get(key, ())}
             for other in sorted(alike - {part}):

@@ -12,6 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 from unicodedata import combining, normalize
 
+from comity.protocol.writing.spelling import parts_of
+
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _BEHIND: Final = frozenset(
     (
@@ -126,7 +128,7 @@ def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
     """
     words = {column: _words(column) for column in columns}
     kinds = {column: _kind_of(parts, _PATTERNS) for column, parts in words.items()}
-    about = _words(table.rpartition("/")[2])
+    about = _words(parts_of(table)[-1])
     if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(kinds.values()):
         kinds |= {
             column: kinds[column] or _kind_of(parts, _PATTERNS_OF_PERSONS) for column, parts in words.items()

@@ -33,7 +33,7 @@ from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.writing.spelling import AssetName, column_spelled, has_member, parts_of
 from comity.protocol.writing.toml_document import Key
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
@@ -228,21 +228,25 @@ def _unmatched_patterns(
     entries: Entries, tables: Sequence[DbtTable]
 ) -> Iterator[tuple[str, _Difference | None]]:
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
-    schemas = {t.asset.rpartition("/")[0] for t in tables if not t.id.startswith("source.")} - {""}
+    schemas = {_schema_of(t.asset) for t in tables if not t.id.startswith("source.")} - {""}
     names = [*schemas, *(table.asset for table in tables if not entries.names(table.asset))]
     slips = {slip: name for name in names for slip in _slips(name)}
     for index in entries.without(tables):
         pattern = entries.rules[index].pattern
-        domain, _, path = pattern.partition("/")
-        name = path.rstrip("/*")
+        parsed = AssetName.of_id(pattern)
+        name = parsed.path.rstrip("/*")
         near = next((slips[slip] for slip in _slips(name) if slip in slips), "")
-        if not near and path.rpartition("/")[0] not in schemas:
+        if not near and _schema_of(parsed.path) not in schemas:
             yield pattern, None
             continue
-        rest = path[len(name) :] or ("/**" if near in schemas else "")
-        hint = f"did you mean {domain}/{near}{rest}?" if near else "remove it if the model is gone"
+        rest = parsed.path[len(name) :] or ("/**" if near in schemas else "")
+        hint = f"did you mean {parsed.member}/{near}{rest}?" if near else "remove it if the model is gone"
         message = f"{pattern} matches nothing in the dbt project"
         yield pattern, _Difference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint)
+
+
+def _schema_of(path: str) -> str:
+    return "/".join(parts_of(path)[:-1])
 
 
 def _slips(name: str) -> list[str]:
@@ -263,8 +267,7 @@ class Entries:
 
     def whole(self, asset: str) -> str:
         """The id of an asset, from its name in Dagster."""
-        first, slash, _ = asset.partition("/")
-        return asset if slash and "." in first else f"{self._member}/{asset}"
+        return asset if has_member(asset) else f"{self._member}/{asset}"
 
     def applying_to(self, asset: str) -> int | None:
         """The first entry whose pattern matches an asset."""
@@ -288,4 +291,4 @@ class Entries:
 
 
 def _of_any_member(asset: str) -> str:
-    return f"*/{asset.partition('/')[2]}"
+    return f"*/{AssetName.of_id(asset).path}"

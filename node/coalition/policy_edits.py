@@ -10,7 +10,7 @@ from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import assets_as_written, pattern_spelled
+from comity.protocol.writing.spelling import AssetName, pattern_spelled
 from comity.protocol.writing.toml_document import TomlDocument, parse_toml, with_items, with_value
 from comity.protocol.writing.toml_values import quote
 
@@ -79,7 +79,7 @@ class PolicyText:
 
     def _own_entry(self, asset: str) -> int:
         """The position of an entry for this asset alone. A new one copies the lines of the wider entry below it."""
-        position, own = self._position_of(asset), quote(f"*/{assets_as_written(asset.partition('/')[2])}")
+        position, own = self._position_of(asset), quote(f"*/{AssetName.of_id(asset).written_path}")
         if position is None:
             self._replace(
                 f'{self.document.text.rstrip()}\n\n[[assets]]\npattern = {own}\ndata_class = "internal"\n'
@@ -90,14 +90,14 @@ class PolicyText:
             raise ConfigError(
                 f"{self.document.source}: begin each entry with [[assets]], so that lines can be added"
             )
-        member, _, path = self.entry_for(asset)["pattern"].partition("/")
-        if "*" not in path:
+        pattern = AssetName.of_id(self.entry_for(asset)["pattern"])
+        if "*" not in pattern.path:
             return position
         copied = [line for line in lines[first : self._end_of(first)] if line.strip()[:1] not in ("", "#")]
         while first and lines[first - 1].lstrip().startswith("#"):
             first -= 1
         self._replace("\n".join([*lines[:first], *copied, "", *lines[first:]]))
-        self._set(position, "pattern", own.replace("*", member, 1))
+        self._set(position, "pattern", own.replace("*", pattern.member, 1))
         return position
 
     def _end_of(self, header: int) -> int:

@@ -25,7 +25,7 @@ from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Mode, Obligation
 from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, WILDCARD, folded, key_in_policy, keys_of
 from comity.protocol.deciding.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
 
 DROPPED: Final = "dropped"
 """The class of the columns that a line `drop` names."""
@@ -54,9 +54,9 @@ def _patterns_of(written: ParsedRule) -> Iterator[Glob]:
 
 def examples_of(pattern: str, member: str = f"{_ANY}.invalid") -> list[str]:
     """Assets that a pattern matches, and that no more specific pattern does."""
-    domain, _, path = pattern.partition("/")
-    paths = dict.fromkeys(path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
-    return [f"{member if domain == '*' else domain}/{path}" for path in paths]
+    name = AssetName.of_id(pattern)
+    paths = dict.fromkeys(name.path.replace("**", below).replace("*", _ANY) for below in ("*", "*/*"))
+    return [f"{member if name.member == '*' else name.member}/{path}" for path in paths]
 
 
 def classes_in(entry: AssetRule, name: str) -> set[str]:

@@ -47,7 +47,7 @@ from comity.protocol.deciding.value_obligations import (
 )
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.writing.identifiers import AssetId, Code, has_form, member_of
-from comity.protocol.writing.spelling import asset_spelled, column_in_term, column_spelled
+from comity.protocol.writing.spelling import AssetName, asset_spelled, column_in_term, column_spelled
 from comity.protocol.writing.toml_document import Key, TomlDocument
 
 BASE_RULES: Final = """\
@@ -167,7 +167,9 @@ class Lines:
         self, line: Line, entry: AssetRule, obliges: Sequence[str], more: str = "", below: str = ""
     ) -> None:
         """Add a rule on the entry that comes next. Without obligations it drops columns."""
-        name = "-".join([line.verb, *re.findall("[a-z0-9_]+", entry.pattern.partition("/")[2].lower())])[:58]
+        name = "-".join([line.verb, *re.findall("[a-z0-9_]+", AssetName.of_id(entry.pattern).path.lower())])[
+            :58
+        ]
         ids = (f"{name}.{number}" if number > 1 else name for number in count(1))
         rule = next(rule for rule in ids if rule not in self.sentences and f'"{rule}"' not in self.written)
         place = f"{Path(self.document.source).name}:{self.document.line_of(line.key)}"

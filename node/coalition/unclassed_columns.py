@@ -17,7 +17,7 @@ from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.deciding.column_classes import PLAIN, column_key, key_in_policy, keys_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import LeftOpen
@@ -80,7 +80,7 @@ def in_policy(policy: Policy) -> Iterator[LeftOpen]:
                 "columns": columns,
                 "message": f"its entry lowers {text} to {PLAIN}",
             }
-    if classed and all(rule.pattern.partition("/")[2] != "**" for rule in policy.assets):
+    if classed and all(AssetName.of_id(rule.pattern).path != "**" for rule in policy.assets):
         text = "no entry has this pattern, so the classes of columns end at the first asset that no pattern matches"
         yield {"asset": "*/**", "columns": [], "message": text}
 

@@ -34,6 +34,7 @@ from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.launch_tickets import TicketOfMember
 from comity.protocol.exchange.frames import OfferFrame, encode_frame
 from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import VerifiedRecord
 
 
@@ -192,7 +193,7 @@ class Coalitions(Generic[C]):
         known = {domain for core in self._cores for domain in core.holdings.domains}
         for asset in sorted(set(assets)):
             for coalition in self.out:
-                if coalition.covers(asset) or asset.partition("/")[0] in coalition.domains - known:
+                if coalition.covers(asset) or AssetName.of_id(asset).member in coalition.domains - known:
                     raise coalition.refusal(asset)
 
     def beside(self, core: C) -> list[C]:

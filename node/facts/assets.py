@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.attestation.judgement.case import Governance
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.protocol.writing.spelling import asset_spelled, assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 
 ADOPTION = ("comity", "adopt")
 """The orchestrator and the step of an intent that brings present data into lineage."""
@@ -13,11 +13,7 @@ ADOPTION = ("comity", "adopt")
 
 def asset_id(core: CoalitionCore, name: str) -> str:
     """The whole id of an asset: a name without the domain of a present or former member is this organization's own."""
-    name = asset_spelled(name)
-    domain, slash, _ = name.partition("/")
-    if slash and domain in core.coalitions.domains():
-        return name
-    return f"{core.identity.member}/{name}"
+    return AssetName.typed(name, core.identity.member, core.coalitions.domains()).id
 
 
 def named_here(core: CoalitionCore, asset: str) -> str:

@@ -22,7 +22,7 @@ from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.deciding.column_classes import PERSONAL, column_key, names_among
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.writing.spelling import assets_as_written, column_as_written
+from comity.protocol.writing.spelling import AssetName, column_as_written
 from comity.protocol.writing.verified import VerifiedRecord
 
 
@@ -52,7 +52,7 @@ def sign_for(core: CoalitionCore, asset: str, stated: str = "") -> str:
     """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
     if sharing_coalitions(core, asset):
         return "the node shares it with partners"
-    return stated or sign_of_leaving(assets_as_written(asset.partition("/")[2]))
+    return stated or sign_of_leaving(AssetName.of_id(asset).written_path)
 
 
 def lacks_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
@@ -67,7 +67,7 @@ def lacks_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
 
 def _places(rule: AssetRule) -> bool:
     """Whether an entry decides if its assets leave. A wildcard that calls them internal has to name the sign."""
-    path = rule.pattern.partition("/")[2]
+    path = AssetName.of_id(rule.pattern).path
     if rule.export is not None:
         return True
     if class_within(rule.data_class, OUTGOING):

@@ -18,6 +18,7 @@ from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.pooling.records import is_for_questions
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import VerifiedRecord
 
 PARTNER_SLOTS_MAX: Final = 2_000
@@ -93,9 +94,9 @@ def published_names(core: CoalitionCore) -> list[str]:
     names: set[str] = set()
     for bundle in core.policies:
         for rule in bundle.policy.assets:
-            member, _, path = rule.pattern.partition("/")
-            if not path or "*" in path:
+            pattern = AssetName.of_id(rule.pattern)
+            if not pattern.path or "*" in pattern.path:
                 continue
             domains = [d for m in core.holdings.epoch.members.values() for d in m.namespaces]
-            names |= {f"{domain}/{path}" for domain in domains if member in ("*", domain)}
+            names |= {f"{domain}/{pattern.path}" for domain in domains if pattern.member in ("*", domain)}
     return sorted(n for n in names if core.holdings.epoch.writer_of(n) != core.identity.member)

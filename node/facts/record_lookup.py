@@ -13,6 +13,7 @@ from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.store.rows import Head
 from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.writing.spelling import AssetName
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import NamedRecord
@@ -116,11 +117,11 @@ def _is_id_prefix(text: str) -> bool:
 
 
 def _hint(core: CoalitionCore, name: str, asset: str) -> str:
-    domain, _, path = asset.partition("/")
-    heads = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
-    paths = {head.asset.partition("/")[2] for head in heads}
-    if near := difflib.get_close_matches(path, sorted(paths), n=1, cutoff=NEAR_FROM):
-        return f"did you mean {domain}/{near[0]}?"
+    wanted = AssetName.of_id(asset)
+    heads = core.store.heads_below(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
+    paths = {AssetName.of_id(head.asset).path for head in heads}
+    if near := difflib.get_close_matches(wanted.path, sorted(paths), n=1, cutoff=NEAR_FROM):
+        return f"did you mean {wanted.member}/{near[0]}?"
     if core.holdings.epoch.writer_of(name) is None:
         tried = "this node holds no record whose id begins so. " if _is_id_prefix(name) else ""
         return (

@@ -38,6 +38,7 @@ from comity.protocol.bodies.execution import Actuation, Ask, Observation, Permit
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
 from comity.protocol.deciding.value_obligations import LISTS
 from comity.protocol.pooling.records import Offer, is_answer
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import VerifiedRecord
 
 WAITING_MAX: Final = 16
@@ -233,7 +234,7 @@ def _why_list_outdates(
         reader, names = todo.pop()
         inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
         for read in inputs:
-            if applied := names & {read.body.asset, read.body.asset.partition("/")[2]}:
+            if applied := names & {read.body.asset, AssetName.of_id(read.body.asset).path}:
                 names = names - applied
                 input_lists |= applied
                 name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)

@@ -27,6 +27,7 @@ from comity.protocol.deciding.extracts import source_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.toml_values import date_of
 
 PRODUCER: Final = f"{URN}producer:{__version__}"
@@ -242,5 +243,7 @@ def _namespace(text: str) -> str:
 
 def _by_name(realm: str, asset: str) -> DatasetForm:
     """The dataset of an asset whose place is unknown. A preview never has the name of production's data."""
-    domain, _, name = asset.partition("/")
-    return DatasetForm(f"comity://{domain}", name if realm == PRODUCTION else f"{realm}:{name}")
+    name = AssetName.of_id(asset)
+    return DatasetForm(
+        f"comity://{name.member}", name.path if realm == PRODUCTION else f"{realm}:{name.path}"
+    )

@@ -21,6 +21,7 @@ import msgspec
 from comity.node.host.outgoing_http import route_to
 from comity.node.launching.ticket_tags import TICKET_TAG, ticket_tags
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.writing.spelling import parts_of
 
 __all__ = [
     "ANSWER_BYTES_MAX",
@@ -339,7 +340,7 @@ def _job_selector(place: Place) -> dict[str, str]:
 
 def _paths(assets: Sequence[str]) -> list[dict[str, list[str]]] | None:
     """Asset keys in Dagster's form. None stands for all assets of the job."""
-    return [{"path": name.split("/")} for name in assets] or None
+    return [{"path": list(parts_of(name))} for name in assets] or None
 
 
 def _json_object(data: bytes) -> dict[str, Any]:

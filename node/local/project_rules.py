@@ -31,6 +31,7 @@ from comity.protocol.bodies.governance import Policy
 from comity.protocol.deciding.code_reviews import CODE_REVIEW
 from comity.protocol.deciding.vouchers import VOUCHER
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetName
 
 DAYS: Final = 3_650
 """How long the keys of a local node are valid. Nobody renews them."""
@@ -111,7 +112,7 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
         taxonomy = _write_default_rules(node.state / "everything") / TAXONOMY_FILE
     classes = read_taxonomy(taxonomy)
     sources = read_policies([place / POLICY_FILE])
-    domains = [rule.pattern.partition("/")[0] for source in sources for rule in source.policy.assets]
+    domains = [AssetName.of_id(rule.pattern).member for source in sources for rule in source.policy.assets]
     member = next((domain for domain in domains if "*" not in domain), MEMBER)
     return member, NewCoalition(
         name=NAME,

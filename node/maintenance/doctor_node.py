@@ -25,7 +25,7 @@ from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.toml_values import date_of
 
 TIMEOUT_S: Final = 10.0
@@ -299,7 +299,7 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
                 "it was written under an earlier policy, and holds columns that the policy in force withholds: "
                 f"{', '.join(version.columns)}. Copies at partners hold them, too, until you materialize it again"
             )
-            name = shlex.quote(version.asset.partition("/")[2])
+            name = shlex.quote(AssetName.of_id(version.asset).path)
             command = f"dagster asset materialize -f definitions.py --select {name}"
             made_by = command if version.orchestrator == "dagster" else ""
             yield warning("policies", text, made_by, about=version.asset)
@@ -331,7 +331,7 @@ def exports(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def _assets(ids: Iterable[str]) -> str:
-    return first_of([assets_as_written(asset.partition("/")[2]) for asset in ids])
+    return first_of([AssetName.of_id(asset).written_path for asset in ids])
 
 
 CHECKS: Final = (epoch, peers, quorum, witnessed, credentials, owner_policy, ends, outdated, exports)

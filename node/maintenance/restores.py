@@ -41,7 +41,7 @@ from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.value_obligations import LISTS
 from comity.protocol.errors import ComityError
-from comity.protocol.writing.spelling import asset_spelled, assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import VerifiedRecord
 
@@ -192,8 +192,9 @@ def _lists(holdings: Holdings, member: str) -> Iterator[str]:
     for bundle in governance.bundles:
         for demand in obligations_of(bundle.policy.rules, PolicyNames.of(bundle.policy, None)):
             if demand.obligation.code in LISTS:
-                name = asset_spelled(str(demand.obligation.parameters.get("list")))
-                yield name if name.partition("/")[0] in holdings.domains else f"{member}/{name}"
+                yield AssetName.typed(
+                    str(demand.obligation.parameters.get("list")), member, holdings.domains
+                ).id
 
 
 def _waiting_lists(

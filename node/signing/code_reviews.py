@@ -40,7 +40,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SUBJECTS_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import asset_spelled, assets_as_written, whole_pattern
+from comity.protocol.writing.spelling import AssetName, asset_spelled, assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
@@ -170,12 +170,13 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
 
     domains = hand.domains() if _has_home(hand) else frozenset[str]()
     patterns = [
-        whole_pattern("**" if name == "*" else name, member=member, domains=domains) for name in chosen.names
+        AssetName.of_id(whole_pattern("**" if name == "*" else name, member=member, domains=domains))
+        for name in chosen.names
     ]
-    writer = patterns[0].partition("/")[0]
-    if writer == "*" or any(not pattern.startswith(f"{writer}/") for pattern in patterns):
+    writer = patterns[0].member
+    if writer == "*" or any(pattern.member != writer for pattern in patterns):
         raise ConfigError("name the assets of one member, because a checkout has the code of one member")
-    paths = sorted({assets_as_written(pattern.partition("/")[2]) for pattern in patterns})
+    paths = sorted({pattern.written_path for pattern in patterns})
     exact = [path for path in paths if "*" not in path]
     pieces: list[AssetSource] = []
     of_command = [_of_command(chosen)] if chosen.command else []
@@ -184,10 +185,10 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
             # The code may give only the end of a name, or none.
             start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", source.digest
             for name in source.assets or wanted:
-                asset = f"{writer}/{asset_spelled(start + name.removeprefix(start))}"
-                pattern = asset if wanted is exact else f"{writer}/{asset_spelled(wanted[0])}"
+                asset = AssetName(writer, asset_spelled(start + name.removeprefix(start)))
+                pattern = asset.id if wanted is exact else f"{writer}/{asset_spelled(wanted[0])}"
                 look = {
-                    "asset": asset.removeprefix(f"{_ANYBODY}/"),
+                    "asset": asset.without(_ANYBODY),
                     "digest": digest.hex(),
                     "files": list(source.files),
                 }

@@ -23,6 +23,7 @@ from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import AssetName, has_member
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import Coalition
@@ -61,31 +62,31 @@ class KnownNames:
             near_only: warn of an asset that no policy covers only if an asset of the policies has nearly that name.
         """
         warnings: list[str] = []
-        for pattern in patterns:
-            domain, _, path = pattern.partition("/")
-            if domain != "*" and domain not in self.domains:
-                warnings += _unknown_name_warnings("member", "this coalition", (domain,), self.domains)
+        covered = [AssetName.of_id(pattern) for pattern in self.patterns]
+        for pattern in map(AssetName.of_id, patterns):
+            if pattern.member != "*" and pattern.member not in self.domains:
+                warnings += _unknown_name_warnings(
+                    "member", "this coalition", (pattern.member,), self.domains
+                )
                 continue
-            first, slash, _ = path.partition("/")
-            if slash and "." in first and difflib.get_close_matches(first, self.domains, n=1):
+            first = pattern.parts[0]
+            if has_member(pattern.path) and difflib.get_close_matches(first, self.domains, n=1):
                 # An own asset may be named so, but it is more likely a member whose name is misspelt.
                 warnings += _unknown_name_warnings("member", "this coalition", (first,), self.domains)
                 continue
-            if any(_overlap(pattern, covered) for covered in self.patterns):
+            if any(_overlap(pattern, other) for other in covered):
                 continue
-            paths = [covered.partition("/")[2] for covered in self.patterns]
-            if not near_only or difflib.get_close_matches(path, paths, n=1):
-                warnings += _unknown_name_warnings("asset", where, (path,), sorted(set(paths)))
+            paths = [other.path for other in covered]
+            if not near_only or difflib.get_close_matches(pattern.path, paths, n=1):
+                warnings += _unknown_name_warnings("asset", where, (pattern.path,), sorted(set(paths)))
         return warnings
 
 
-def _overlap(one: str, other: str) -> bool:
+def _overlap(one: AssetName, other: AssetName) -> bool:
     """Whether two patterns may cover the same asset: one of them matches the text of the other."""
-    first, _, path = one.partition("/")
-    second, _, rest = other.partition("/")
-    if "*" not in (first, second) and first != second:
+    if "*" not in (one.member, other.member) and one.member != other.member:
         return False
-    left, right = f"x/{path}", f"x/{rest}"
+    left, right = f"x/{one.path}", f"x/{other.path}"
     return pattern_matches(left, right) or pattern_matches(right, left)
 
 

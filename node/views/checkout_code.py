@@ -31,6 +31,7 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.deciding.code_reviews import REVIEWED
 from comity.protocol.deciding.editions import Edition
 from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import AssetName, parts_of
 from comity.protocol.writing.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
@@ -50,7 +51,7 @@ def _assets(core: CoalitionCore, form: CodeForm, known: _Known) -> dict[str, str
     for name in form.sources.assets:
         asset, pattern, *_ = (*name.split(" "), "")
         asset = ids[name] = asset_id(core, asset)
-        domain, end = asset.partition("/")[0], f"/{asset.rpartition('/')[2]}"
+        domain, end = AssetName.of_id(asset).member, f"/{parts_of(asset)[-1]}"
         if "*" in pattern and asset not in known(domain):
             fitting = (
                 full for full in known(domain) if full.endswith(end) and pattern_matches(pattern, full)
@@ -137,8 +138,10 @@ def _look(
             f"the request {intent.id.hex()[:16]} waits with another code digest, {source.hex()[:16]}. {how}"
         )
     elif not asked and code.source is not None:
-        end = f"/{asset.rpartition('/')[2]}"
-        whole = [name for name in known(asset.partition("/")[0]) if name.endswith(end) and name != asset]
+        end = f"/{parts_of(asset)[-1]}"
+        whole = [
+            name for name in known(AssetName.of_id(asset).member) if name.endswith(end) and name != asset
+        ]
         if whole := [name for name in whole if lists_kept(core, name, code.source)]:
             note = f"this node knows this code as that of {min(whole)}. A review of {asset} does not cover that asset"
     governance = governance_in(core)

@@ -29,6 +29,7 @@ from comity.protocol.bodies.execution import Intent, Observation, Transition
 from comity.protocol.bodies.governance import Credential, OwnerPolicy
 from comity.protocol.pooling.records import is_for_questions
 from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 WARNINGS_MAX: Final = 5
@@ -117,7 +118,7 @@ def _needed_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iter
         if has_releases:
             yield from holdings.about(subject_of(asset))
         if is_for_questions(asset):
-            yield from offers_of(holdings, asset.split("/")[2]).values()
+            yield from offers_of(holdings, AssetName.of_id(asset).parts[1]).values()
 
 
 def _warning(core: CoalitionCore, ending: Ending) -> str:

@@ -23,6 +23,7 @@ from comity.protocol.deciding.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer, is_for_questions
+from comity.protocol.writing.spelling import AssetName
 
 PORTION: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""
@@ -110,7 +111,9 @@ def _export_in(row: FiledRecord) -> str:
 
 def _exit_of_copy(asset: str, to: str) -> Exit:
     """All answers about a table are one exit, under the table's name."""
-    return Exit(asset.split("/")[2], "answer", to) if is_answer(asset) else Exit(asset, "copy", to)
+    return (
+        Exit(AssetName.of_id(asset).parts[1], "answer", to) if is_answer(asset) else Exit(asset, "copy", to)
+    )
 
 
 def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from comity.protocol.deciding.extracts import source_of
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.writing.spelling import AssetName, column_as_written
 
 NAMED_MAX: Final = 12
 """Names in a row: about two lines on a screen."""
@@ -37,7 +37,7 @@ def columns(spelled: Iterable[str]) -> str:
 
 def assets(ids: Iterable[str]) -> str:
     """Assets without the names of their writers. An extract has the name of its source."""
-    return row((name((source_of(asset) or asset).partition("/")[2]) for asset in ids), ASSETS_MAX)
+    return row((name(AssetName.of_id(source_of(asset) or asset).path) for asset in ids), ASSETS_MAX)
 
 
 def subject(spiffe: str) -> str:

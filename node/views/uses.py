@@ -52,6 +52,7 @@ from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.identifiers import member_of
+from comity.protocol.writing.spelling import parts_of
 from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:
@@ -376,7 +377,7 @@ class _UsesCollector:
     ) -> None:
         who, kind = self._person(authority)
         if is_answer(asset):
-            asset = f"{asset.rpartition('/')[0]}/*"
+            asset = "/".join([*parts_of(asset)[:-1], "*"])
         # A person may have had several credentials.
         use = self.rows.get(key := (row.member, who, purpose, asset))
         if use is None:

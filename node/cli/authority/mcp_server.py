@@ -29,6 +29,7 @@ from comity.node.client.problems import Refused
 from comity.node.messages.escaping import json_line
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.protocol.errors import ComityError
+from comity.protocol.writing.spelling import AssetName
 
 PROGRESS_S: Final = 5.0
 INSTRUCTIONS: Final = (
@@ -74,7 +75,7 @@ class Caller:
             authority=bytes.fromhex(credential["credential"]),
             coalition=bytes.fromhex(credential["coalition"]),
         )
-        domains = {pattern.partition("/")[0] for pattern in credential["assets"]}
+        domains = {AssetName.of_id(pattern).member for pattern in credential["assets"]}
         return launch_ticket(
             holder, TicketWords(run, JOB, tuple(credential["assets"]), domains=domains)
         ).encoded()

@@ -28,7 +28,7 @@ from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import short, when
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.maintenance.restores import AfterRestore
@@ -226,7 +226,7 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
             "These shares are as in the backup, and may have been stopped since. Each waits for the confirmation:"
         )
     for share in aftermath.shares:
-        name = assets_as_written(share.asset.partition("/")[2])
+        name = AssetName.of_id(share.asset).written_path
         stop = f"comity share {word(name)} --stop --home {hand.home.word}"
         out.print(f"  {name} with {', '.join(share.to)}. To stop it while the node runs: {stop}")
     if aftermath.taken_back:

@@ -23,7 +23,7 @@ from comity.node.signing.step_options import StepOptions, step_form
 from comity.protocol.deciding.column_classes import WITHOUT_CLASS, column_key
 from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.history import History, without_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
@@ -116,7 +116,7 @@ def _withheld_copies(client: NodeClient, asset: str, versions: list[MadeVersion]
     return [
         column_spelled(column)
         for owner, column in copies
-        if asset in (owner, owner.partition("/")[2])
+        if asset in (owner, AssetName.of_id(owner).path)
         if any(_withholds(intent, owner, column) for intent in client.why(slot, column)["intents"])
     ]
 

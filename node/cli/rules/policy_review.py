@@ -36,7 +36,7 @@ from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
@@ -70,7 +70,7 @@ class _Review:
 
     @property
     def name(self) -> str:
-        return assets_as_written(self.export.asset.partition("/")[2])
+        return AssetName.of_id(self.export.asset).written_path
 
     @property
     def is_undecided(self) -> bool:
@@ -181,7 +181,7 @@ def _undecided_in(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[st
     undecided = defaultdict[str, list[str]](list)
     for coalition, export in elsewhere:
         if export.is_undecided and export.kind != "open":
-            undecided[coalition.name].append(assets_as_written(export.asset.partition("/")[2]))
+            undecided[coalition.name].append(AssetName.of_id(export.asset).written_path)
     return undecided
 
 
@@ -193,7 +193,7 @@ def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
 
 def _review_of(export: ExportState, policy: PolicyText) -> _Review:
     entry = policy.entry_for(export.asset)
-    lacks_entry = export.kind == "unplaced" and "*" in entry.get("pattern", "/*").partition("/")[2]
+    lacks_entry = export.kind == "unplaced" and "*" in AssetName.of_id(entry.get("pattern", "*/*")).path
     stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] == "internal"
     if stays or entry.get("keep") == ["*"]:
         return _Review(export, [], lacks_entry=False, lacks_list=False)

@@ -14,7 +14,7 @@ from comity.node.cli.terminal.words import minute
 from comity.node.messages.commands import NEED_COALITION, completed
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName
 
 if TYPE_CHECKING:
     from comity.node.client.share_forms import ShareRecipient, ShareState
@@ -63,7 +63,7 @@ def share(
 
 
 def _name(state: ShareState) -> str:
-    return assets_as_written(state.asset.partition("/")[2])
+    return AssetName.of_id(state.asset).written_path
 
 
 def _lines(state: ShareState) -> Iterator[str]:

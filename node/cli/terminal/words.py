@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.node.messages.escaping import named, visible
+from comity.protocol.writing.spelling import parts_of
 
 if TYPE_CHECKING:
     from comity.node.cli.terminal.output import Console
@@ -42,7 +43,7 @@ def minute(seconds: int) -> str:
 def own_name(asset: str, own: str) -> str:
     """Return an asset as commands take it: without the domain if the member `own` writes it, and if that is clear."""
     name = asset.removeprefix(f"{own}/")
-    first = visible(name).partition("/")[0]
+    first = parts_of(visible(name))[0]
     return asset if "." in first or "*" in first else name
 
 
