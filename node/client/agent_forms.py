@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, TypedDict
 import msgspec
 
 from comity.node.client.answers import IntentSummary
-from comity.node.client.governance_answers import CredentialEntry
+from comity.node.client.governance_answers import CredentialEntry, Validity
 from comity.protocol.deciding.extracts import STATEMENT_CHARS_MAX
 from comity.protocol.writing.identifiers import sha256
 
@@ -285,7 +285,7 @@ class AgentSummary(TypedDict):
     """Its SPIFFE id."""
     member: str
     """Its organization."""
-    state: str
+    state: Validity
     """`in force` if one of its credentials is; otherwise the state of the newest."""
     credentials: list[AgentCredential]
     """The newest first."""

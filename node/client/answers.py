@@ -9,11 +9,19 @@ Digests and ids are lower-case hex, times whole seconds since 1970, and records 
 
 from __future__ import annotations
 
-from typing import Any, Literal, NotRequired, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypeAlias, TypedDict
 
 from comity.node.client.ending_forms import HealthProblem
 from comity.node.client.forms import ModeForm, ParameterForm, StepOutcome, WayOutcome
 from comity.protocol.deciding.execution_modes import Way
+
+if TYPE_CHECKING:
+    ApprovalState: TypeAlias = Literal[
+        "counts", "withdrawn", "expired", "of something else", "does not count"
+    ]
+else:
+    # The API promises any text, so that a later version can add a state.
+    ApprovalState = str
 
 IntentStanding: TypeAlias = Literal[
     "asking",
@@ -203,7 +211,7 @@ class ApprovalSummary(Statement):
     """When the approval ends."""
     realm: str
     """The environment of the approval."""
-    state: str
+    state: ApprovalState
     """`counts`, `withdrawn`, `expired`, `of something else` or `does not count`."""
     reason: str
     """The code that says why the approval does not count."""

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal, TypedDict
+from typing import TYPE_CHECKING, Literal, TypeAlias, TypedDict
 
 from comity.node.client.forms import SourcesForm
+
+if TYPE_CHECKING:
+    StatementState: TypeAlias = Literal["counts", "ended", "withdrawn", "does not count"]
+else:
+    # The API promises any text, so that a later version can add a state.
+    StatementState = str
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +43,7 @@ class CodeStatement(TypedDict):
     assets: str
     digests: list[str]
     revision: str
-    state: str
+    state: StatementState
     """`counts`, `ended`, `withdrawn` or `does not count`."""
     why: str
 

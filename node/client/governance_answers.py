@@ -5,7 +5,15 @@ As in `answers`, these types describe JSON, and the words below each field are a
 
 from __future__ import annotations
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypeAlias, TypedDict
+
+if TYPE_CHECKING:
+    Validity: TypeAlias = Literal[
+        "in force", "not yet", "expired", "revoked", "suspended", "replaced", "void"
+    ]
+else:
+    # The API promises any text, so that a later version can add a state.
+    Validity = str
 
 
 class SigningKey(TypedDict):
@@ -245,7 +253,7 @@ class CredentialTerms(TypedDict):
 class CredentialState(TypedDict):
     """Whether a credential counts now."""
 
-    state: str
+    state: Validity
     """`in force`, `not yet`, `expired`, `revoked`, `suspended`, `replaced` by another credential of the same subject,
     or `void` if the newest epoch lacks the key that signed it."""
     replaced_at: int
@@ -331,7 +339,7 @@ class TransitionEntry(TransitionTerms):
     """The id of the transition."""
     member: str
     """The owner."""
-    state: str
+    state: Validity
     """`in force`, `not yet`, `expired`, `revoked` or `suspended`."""
 
 

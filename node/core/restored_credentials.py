@@ -12,7 +12,7 @@ Spec: docs/spec/crossing.md section 6.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -34,6 +34,7 @@ _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 _COUNTED: Final = ("credential", "revocation", "suspension")
 
 _TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
+TakenBack: TypeAlias = Literal["", "revoked", "suspended"]
 RevocationsByKey: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
 """Revocations and suspensions, each with its credential, by the key of that credential."""
 
@@ -91,12 +92,12 @@ def carried_over(
     holdings: Holdings,
     credential: VerifiedRecord[Credential],
     now: int,
-) -> str:
+) -> TakenBack:
     """`revoked` or `suspended` if a restore may have lost such a record, by those for the same key; otherwise empty.
 
     A revocation wins, and ended suspensions do not count. Nothing carries over if a record names the credential itself.
     """
-    state = ""
+    state: TakenBack = ""
     for link in _with_earlier_keys(holdings, credential):
         for record, target in taken.get(link.body.key, ()):
             if isinstance(record.body, Suspension) and now >= record.body.until:
@@ -199,13 +200,13 @@ class RestoreState:
         restore = self.unconfirmed()
         return next(filter(restore.doubts, self._chain(credential)), None) if restore is not None else None
 
-    def state_of(self, credential: VerifiedRecord[Credential]) -> str:
+    def state_of(self, credential: VerifiedRecord[Credential]) -> TakenBack:
         """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
         core, restores = self._core, self.read()
         if not restores or credential.member != core.identity.member:
             return ""
         if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
-            return noted.state
+            return "revoked" if noted.state == "revoked" else "suspended"
         if (counts := self._record_counts()) != self._counts:
             holdings = (other.holdings for other in core.coalitions)
             self._counts, self._taken = counts, taken_back_in(holdings, core.identity.member)

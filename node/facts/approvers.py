@@ -34,7 +34,7 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import ApprovalSummary, Statement
+    from comity.node.client.answers import ApprovalState, ApprovalSummary, Statement
 
 Json: TypeAlias = Any
 
@@ -63,7 +63,7 @@ _WORDS: Final = {
 }
 """The reasons why the page offers no button to approve, if the judgement has no sentence of its own."""
 
-_STATES: Final = {
+_STATES: Final[dict[str, ApprovalState]] = {
     "": "counts",
     "withdrawn": "withdrawn",
     "expired": "expired",

@@ -24,7 +24,7 @@ from comity.attestation.judgement.reviews import (
 )
 from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
+from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement, StatementState
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
 from comity.node.core.code_file_lists import Lists, files_in, lists_kept
@@ -78,7 +78,9 @@ def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
     return chain if isinstance(chain, Chain) else cause_sentence(chain.cause.code, chain.cause.parameters)
 
 
-def _state_and_chain(core: CoalitionCore, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
+def _state_and_chain(
+    core: CoalitionCore, record: VerifiedRecord[Observation]
+) -> tuple[StatementState, Chain | str]:
     """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
     if state_of(core, record):
         return "withdrawn", "it was withdrawn"

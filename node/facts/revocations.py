@@ -6,7 +6,7 @@ Functions of the core.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
@@ -14,15 +14,21 @@ from comity.attestation.machines.acknowledger import acknowledging_members
 from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.plain_values import plain
 from comity.node.core.core import CoalitionCore
+from comity.node.core.restored_credentials import TakenBack
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.deciding.vouchers import Voucher
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import CredentialState, RevocationEntry, RevokedRecord
+    from comity.node.client.governance_answers import (
+        CredentialState,
+        RevocationEntry,
+        RevokedRecord,
+        Validity,
+    )
 
 
-def state_of(core: CoalitionCore, target: AnyRecord) -> str:
+def state_of(core: CoalitionCore, target: AnyRecord) -> TakenBack:
     """`revoked`, `suspended`, or empty if nobody who is allowed to has taken the record back.
 
     After a restore, a credential also has the state of its counterparts in the other coalitions.
@@ -108,11 +114,12 @@ def replaced_since(core: CoalitionCore, now: int) -> dict[bytes, int]:
     return since
 
 
-def _why_ended(core: CoalitionCore, record: VerifiedRecord[Credential], now: int) -> str:
+def _why_ended(core: CoalitionCore, record: VerifiedRecord[Credential], now: int) -> Validity | Literal[""]:
     """`revoked`, `suspended`, `expired` or `void`; empty if the credential counts, or will count."""
     links = chain_of(record.id, core.holdings)
-    if taken := next((state for link in links if (state := state_of(core, link))), ""):
-        return taken
+    for link in links:
+        if taken := state_of(core, link):
+            return taken
     if now >= record.body.not_after:
         return "expired"
     root = links[-1]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -53,12 +53,12 @@ _CODE_UNDONE: Final = " Earlier code reviews and persons' authorships no longer 
 
 @dataclass(frozen=True, slots=True)
 class ListedCredential:
-    """A credential to look at. `state` is `waits`, `revoked` or `suspended`."""
+    """A credential to look at."""
 
     credential: str
     subject: str
     coalition: str
-    state: str
+    state: Literal["waits", "revoked", "suspended"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,7 @@ def _state_after_restore(
     taken: RevocationsByKey,
     holdings: Holdings,
     record: VerifiedRecord[Credential],
-) -> str:
+) -> Literal["", "waits", "revoked", "suspended"]:
     """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
     links, at, last = chain_of(record.id, holdings), now(), unconfirmed(restores)
     against = [

@@ -12,7 +12,12 @@ from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.writing.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import OwnerPolicyEntry, TransitionEntry, TransitionTerms
+    from comity.node.client.governance_answers import (
+        OwnerPolicyEntry,
+        TransitionEntry,
+        TransitionTerms,
+        Validity,
+    )
 
 
 def transitions(core: CoalitionCore) -> list[TransitionEntry]:
@@ -21,7 +26,9 @@ def transitions(core: CoalitionCore) -> list[TransitionEntry]:
     now = core.clock.now()
     for record in core.holdings.every(Transition):
         body = record.body
-        state = "not yet" if now < body.not_before else "expired" if now >= body.not_after else "in force"
+        state: Validity = (
+            "not yet" if now < body.not_before else "expired" if now >= body.not_after else "in force"
+        )
         state = state_of(core, record) or state
         terms: TransitionTerms = plain(body)
         rows.append({"transition": record.id.hex(), "member": record.member, "state": state, **terms})
