@@ -447,16 +447,12 @@ def test_threats_are_shown_by_tests_that_exist() -> None:
 
 
 def test_files_and_functions_of_the_stages_are_there() -> None:
-    """A row of the stages names functions and the files that hold them."""
+    """Each file and folder of the map exists. A row of the stages names functions and the files that hold them."""
     text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-    paths = set(re.findall(r"`((?:[a-z_]+/)+[a-z0-9_]+\.py)`", text))
-    folder = ""
-    for named, file in re.findall(r"`([\w/]+/)?(\w+\.py)`", text.partition("\n| decisions")[2]):
-        folder = named or folder
-        paths.add(folder + file)
+    paths = set(re.findall(r"`((?:[a-z_]+/)+(?:\w+\.\w+)?)`", text))
     assert paths
     assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
-    stages = text.partition("## The stages")[2].partition("\nFurther words")[0]
+    stages = text.partition("## The stages")[2].partition("\n## ")[0]
     for row in re.findall(r"^\| (?!from|---)(.+) \|$", stages, re.MULTILINE):
         cells = row.split(" | ")
         sources = "".join(
