@@ -85,6 +85,7 @@ nav:
           - stores-reference.md
           - sql-reference.md
           - policy-reference.md
+          - sharing-reference.md
           - node-reference.md
       - Reference:
           - reference/commands.md
